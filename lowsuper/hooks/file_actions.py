@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from contextlib import ExitStack, suppress
-from errno import ENODEV, ENOENT, ENOTDIR, ENXIO, EPERM
+from errno import EBUSY, ENODEV, ENOENT, ENOTDIR, ENXIO, EPERM
 from stat import S_IMODE, S_ISBLK, S_ISDIR, S_ISFIFO, S_ISREG
 from time import sleep
 
@@ -45,6 +45,7 @@ MS_PROPAGATION = 1 << 17 | 1 << 18 | 1 << 19 | 1 << 20  # unbindable, private, s
 MNT_DETACH = 2
 UMOUNT_NOFOLLOW = 8
 ATTRIBUTES = 0xF  # ro, nosuid, nodev, noexec: the same bits in mount(2) and mount_setattr(2)
+_ATTRIBUTE_BITS = {"ro": 1, "nosuid": 2, "nodev": 4, "noexec": 8}
 
 
 def run_in_worker(action: FileAction, *, is_repeated: bool = False, log: str | None = None) -> int:
@@ -52,14 +53,12 @@ def run_in_worker(action: FileAction, *, is_repeated: bool = False, log: str | N
 
     `log` is the path of the master's log. If the logger writes it, no descriptor here leads to it.
     """
-    if is_repeated and _is_done(action):
-        return 0
     if log and isinstance(action, WriteFile):
         with suppress(OSError):
             if os.path.samefile(action.path, log):
                 action = action.replace(append=True)
     try:
-        text = perform_action(action)
+        text = _repeat(action) if is_repeated else perform_action(action)
         status = 0
     except LowsuperError as error:
         text = str(error)
@@ -72,6 +71,18 @@ def run_in_worker(action: FileAction, *, is_repeated: bool = False, log: str | N
     return status
 
 
+def _repeat(action: FileAction) -> str:
+    """Like `perform_action`, for an action whose effect may have remained from an earlier jail."""
+    if _is_done(action):
+        return ""
+    try:
+        return perform_action(action)
+    except KernelError as error:
+        if error.errno == EBUSY and isinstance(action, Mount) and _is_mounted(action):
+            return ""
+        raise
+
+
 def _is_done(action: FileAction) -> bool:
     """Return whether the effect of an action is already there, so that it would fail or pile up."""
     match action:
@@ -80,7 +91,7 @@ def _is_done(action: FileAction) -> bool:
         case Unlink(path=path):
             return not os.path.lexists(path)
         case Mount():
-            return _is_mounted(action)
+            return _is_mounted(action) and _is_current(action)
         case Unmount(target=target):
             return _find_mount(target) is None
         case _:
@@ -109,6 +120,24 @@ def _is_mounted(action: Mount) -> bool:
         layers = {each for each in action.data.split(",") if "dir=" in each}
         return layers.issubset(found.super_options.split(","))
     return canonical_path(found.source) == canonical_path(action.source)
+
+
+def _is_current(action: Mount) -> bool:
+    """Return whether a mount that shows its source is as good as a new one."""
+    if action.fstype == "overlay" and not action.flags & (MS_BIND | MS_MOVE):
+        # It keeps the files that its layers had, so only one that covers its layer is up to date.
+        return f"lowerdir={action.target}" in action.data.split(",")
+    expected = action.flags & ATTRIBUTES
+    if action.flags & MS_BIND:
+        expected |= _read_attributes(action.source)
+    return bool(action.flags & MS_MOVE) or _read_attributes(action.target) == expected
+
+
+def _read_attributes(path: str) -> int:
+    """Return the ATTRIBUTES of the mount that contains a path."""
+    found = proc.mount_containing(canonical_path(path))
+    options = [] if found is None else found.options.split(",")
+    return sum(_ATTRIBUTE_BITS.get(each, 0) for each in options)
 
 
 def perform_action(action: FileAction) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 
@@ -196,6 +197,58 @@ umount-pre-jail = {T}/old
         assert master.stop() == 0
     finally:  # `own_mounts` reports any second mount
         subprocess.run(["umount", "sys", "view", "memory"], cwd=tmp_path, check=True)
+
+
+def unmount_all(*paths):
+    for path in paths:
+        while subprocess.run(["umount", path], capture_output=True, check=False).returncode == 0:
+            pass
+
+
+def test_repeated_overlay_shows_the_new_release(masters, jail, tmp_path):
+    for name in ("first", "second", "empty", "view"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "second/new").touch()
+    (link := tmp_path / "current").symlink_to("first")
+    hook = "mount-pre-jail = overlay overlay {T}/view ro lowerdir={T}/current:{T}/empty\n"
+    master = masters.start(jail + hook)
+    try:
+        link.unlink()
+        link.symlink_to("second")
+        assert ctl(masters, "reload").returncode == 0
+        assert (tmp_path / "view/new").exists()
+        assert master.stop() == 0
+    finally:
+        unmount_all(tmp_path / "view")
+
+
+def test_repeated_mount_is_read_only_again(masters, jail, tmp_path):
+    for name in ("data", "view"):
+        (tmp_path / name).mkdir()
+    config = jail + "mount-pre-jail = none {T}/data {T}/view "
+    master = masters.start(config + "bind,ro\n")
+    try:
+        for flags in ("bind", "bind,ro"):
+            masters.write(f"{config}{flags}\n")
+            assert ctl(masters, "reload").returncode == 0
+        assert os.statvfs(tmp_path / "view").f_flag & os.ST_RDONLY
+        assert master.stop() == 0
+    finally:
+        unmount_all(tmp_path / "view")
+
+
+def test_file_system_that_a_later_hook_has_remounted_is_still_there(masters, jail, tmp_path):
+    (tmp_path / "sys").mkdir()
+    hooks = """
+mount-pre-jail = sysfs sysfs {T}/sys
+mount-pre-jail = none none {T}/sys bind,remount,ro
+"""
+    master = masters.start(jail + hooks)
+    try:
+        assert ctl(masters, "reload").returncode == 0
+        assert master.stop() == 0
+    finally:
+        unmount_all(tmp_path / "sys")
 
 
 def test_reload_repeats_only_the_job_that_it_interrupts(masters, jail):
