@@ -13,10 +13,9 @@ import shutil
 import subprocess
 import sys
 import tarfile
-import tempfile
 from pathlib import Path
 
-from image import Archive, find_kernel
+from image import Archive, find_kernel, temporary_directory
 
 INIT = """#!/bin/busybox sh
 busybox mount -t devtmpfs devtmpfs /dev
@@ -67,7 +66,7 @@ def main() -> None:
     """Build the box."""
     directory, target = map(Path, sys.argv[1:])
     kernel, modules = find_kernel()
-    with tempfile.TemporaryDirectory(dir=directory) as name:
+    with temporary_directory(directory) as name:
         work = Path(name)
         disk = work / "box.img"
         command = ["qemu-img", "convert", "-O", "qcow2", str(directory / "disk.img"), str(disk)]
