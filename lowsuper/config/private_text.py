@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from lowsuper.config.read.requests import restore_literal
 from lowsuper.core.spec.values import PRIVATE_TEXT, ConfigOrigin
 
-_LONG = 5  # a shorter text, such as a number of workers, occurs in other words by chance
+LONG = 5  # a shorter text, such as a number of workers, occurs in other words by chance
 
 
 def note(origin: ConfigOrigin, inserted: Iterable[str]) -> ConfigOrigin:
@@ -20,7 +20,7 @@ def note(origin: ConfigOrigin, inserted: Iterable[str]) -> ConfigOrigin:
     texts: list[str] = []
     for each in inserted:
         text = restore_literal(each).strip()
-        if len(text) >= _LONG:
+        if len(text) >= LONG:
             texts.append(text)
         elif text:
             words = [value[start:end] for start, end in _find_words(value, text)]
@@ -51,11 +51,11 @@ def mask(text: str, private: Iterable[str], replacement: str) -> str:
 def _split(secret: str) -> list[str]:
     for separator in ",;'\"\\":
         secret = secret.replace(separator, " ")
-    return [word for word in secret.split() if len(word) >= _LONG]
+    return [word for word in secret.split() if len(word) >= LONG]
 
 
 def _find_secret(text: str, secret: str) -> list[tuple[int, int]]:
-    if len(secret) >= _LONG:
+    if len(secret) >= LONG:
         return [(start, start + len(secret)) for start in _find_all(text, secret)]
     return [(start, end) for start, end in _find_words(text, secret) if end - start == len(secret)]
 

@@ -76,6 +76,13 @@ def test_short_value_leaves_other_words_readable(load):
     assert list_values(old, new) == [("web -w *** -*** -m 32m", "web -w *** -*** -m 128m")]
 
 
+def test_short_value_is_masked_only_in_its_own_key(load):
+    text = f"dotenv = input\n{WEB}\nnice = $(A)\nstop_timeout = "
+    old = load(f"{text}2s", "A=2")
+    new = load(f"{text}3s", "A=3")
+    assert sorted(list_values(old, new)) == [("***", "***"), ("2 s", "3 s")]
+
+
 def test_error_masks_the_text_too(load):
     with pytest.raises(ConfigError) as caught:
         load(f"dotenv = input\n{WEB}\nstop_signal = $(A)", "A=secret")
