@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import re
 import shutil
 import signal
@@ -22,7 +23,9 @@ FAILURE = "Traceback|internal error|another release|No module named"
 @pytest.fixture(params=["archive", "files"])
 def release(request, tmp_path, tmp_path_factory):
     if request.param == "files":
-        return install_release(ROOT, tmp_path / "release")
+        release = install_release(ROOT, tmp_path / "release")
+        compileall.compile_file(release.packages / "lowsuper/commands/errors.py", quiet=1)
+        return release
     return install_with_archive(tmp_path / "release", tmp_path_factory)
 
 
@@ -35,8 +38,8 @@ def replace_modules(release):
         module.write_text("raise SystemExit('of another release')\n")
 
 
-def launch(masters, release, *arguments, **env):
-    env[RUNTIME] = str(masters.runtime)
+def launch(masters, release, *arguments):
+    env = {RUNTIME: str(masters.runtime)}
     return masters.adopt(release.master(*arguments, cwd=masters.directory, env=env))
 
 
@@ -53,11 +56,11 @@ def test_master_and_its_workers(masters, release, tmp_path, is_jailed):
     master.expect_silence(FAILURE)
 
 
-def test_front_of_run(masters, release, tmp_path):
-    path = masters.write(DAEMON)
+def test_front_of_run(masters, release):
+    """The removal of the run directory needs a module of its own."""
+    path = masters.write(f"{DAEMON}pre_start = touch %(run-dir)/file\n")
     command = ("sh", "-c", "echo waiting; exec sleep 1000")
-    notify = {"NOTIFY_SOCKET": str(tmp_path / "absent")}
-    front = launch(masters, release, "run", str(path), "--", *command, **notify)
+    front = launch(masters, release, "run", str(path), "--", *command)
     front.wait_output("waiting")
     replace_modules(release)
     front.signal(signal.SIGTERM)
@@ -73,6 +76,9 @@ def test_client_that_follows(masters, release, words, line):
         assert masters.run("restart", "d").returncode == 0
         client.drain()
     client.wait_output(line)
+    # Only the report of a failed request imports more, so look for its module.
+    maps = Path(f"/proc/{client.pid}/maps").read_text()
+    assert FILE_NAME in maps or "commands/__pycache__/errors." in maps
     replace_modules(release)
     master.kill_if_alive()
     client.wait()
