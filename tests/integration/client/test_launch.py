@@ -70,6 +70,16 @@ def test_file_may_have_any_name(tmp_path, name):
         assert master.status()["web"].ready
 
 
+def test_pidfile_of_a_running_master_is_left_alone(tmp_path):
+    pidfile = tmp_path / "master.pid"
+    pidfile.write_text(f"{os.getpid()}\n")
+    file = tmp_path / "services.ini"
+    file.write_text(f"[lowsuper]\npidfile = {pidfile}\n{WEB}")
+    with lowsuper.launch(file):
+        assert int(pidfile.read_text()) == os.getpid()
+    assert pidfile.exists()
+
+
 def test_describe_reports_each_daemon():
     crashing = {"command": "sh -c 'echo oops; read _ < $GATE; exit 3'", "restart": "never"}
     crashing["env"] = {"GATE": "%(run-dir)/gate"}
