@@ -229,3 +229,14 @@ def test_apply_accepts_a_root_hook_that_the_masters_user_cannot_run(open_masters
     start(masters, text.format("")).close()
     code, output = apply(masters, text.format(f"exec-as-root = {masters.directory}/setup\n"))
     assert code == 0, output
+
+
+def test_failed_apply_masks_private_text_in_the_cause(masters):
+    (masters.directory / "token").write_text("top-secret")
+    (masters.directory / "token").chmod(0o600)
+    start(masters, "[daemon:web]\ncommand = sleep 1000\n").close()
+    probe = f"ready = http://127.0.0.1:{free_port()}/?token=@(token)\nstart_timeout = 200ms\n"
+    code, output = apply(masters, f"[daemon:web]\ncommand = sleep 1000\n{probe}")
+    assert code == 1
+    assert "token=***" in output
+    assert "top-secret" not in output
