@@ -20,7 +20,6 @@ from lowsuper.core.spec.model import has_succeeded, matches_codes
 from lowsuper.log.master import format_rfc3339
 from lowsuper.master.handlers.failure_marks import FailedOutput
 from lowsuper.master.handlers.follow import OutputReader, with_stderr_log
-lazy from lowsuper.config import private_text, secrets
 lazy from lowsuper.control import explanations
 lazy from lowsuper.control.probe_advice import explain_redirect, explain_refusal, explain_unproven
 lazy from lowsuper.control.server import ClientConnection
@@ -82,15 +81,9 @@ class FailureReporter:
         return {"failed_attempt": {"failure": failure, "lines": lines}}
 
     def hide_private(self, name: str, failure: str | None) -> str | None:
-        """Mask what private files have inserted into a daemon's settings; `apply` shows this text.
-
-        A short text stays, since a message has numbers and words of its own.
-        """
+        """Mask private text of a daemon's running and configured settings, which can differ."""
         specs = self._supervisor.specs.get(name), self._supervisor.table.configured.get(name)
-        texts = []
-        for spec in filter(None, specs):  # they differ after a revert
-            texts += [x for x in spec.origin.list_private() if len(x) >= private_text.LONG]
-        return secrets.hide_private(failure, texts) if failure and texts else failure
+        return failure and describe.hide_private(failure, *filter(None, specs))
 
     def advise(self, spec: DaemonSpec, lines: list[str]) -> dict[str, str]:
         """Return the field `advice` if the output of a failed run shows a known mistake."""
