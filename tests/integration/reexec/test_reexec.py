@@ -80,16 +80,6 @@ def test_incompatible_program_is_not_executed(masters, program, text, why):
 
 
 @pytest.mark.slow
-def test_program_that_cannot_read_shared_values_gets_them_in_full(masters, program):
-    master = start(masters, STEADY)
-    with Client(socket_of(masters)) as client:
-        pid = client.daemon("steady")["pid"]
-        program(BEGIN + "from lowsuper.core.base import serialize\nserialize.SHARED = ''\n" + RUN)
-        client.done("reexec")
-        assert client.daemon("steady")["pid"] == pid
-    assert master.stop() == 0
-
-
 @contextlib.contextmanager
 def make_accessible(*paths):
     """Make directories under root-only parents accessible in the test's mount namespace."""

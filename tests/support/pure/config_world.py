@@ -65,7 +65,7 @@ class FakeEnvironment:
                 is_file = full in self.files
                 return {"file": is_file, "dir": is_dir, "exists": is_file or is_dir}[kind]
             case ResolvePath(path):
-                return posixpath.join(CWD, path)
+                return posixpath.normpath(posixpath.join(CWD, path))
             case ReadDirectory(path):
                 found = self.files.get(posixpath.join(CWD, path))
                 if isinstance(found, dict):
