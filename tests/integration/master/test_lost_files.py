@@ -6,6 +6,8 @@ import compileall
 import re
 import shutil
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -126,3 +128,18 @@ def test_edited_module_is_used_after_its_file_is_gone(masters, tmp_path, tmp_pat
     assert masters.run("apply").returncode == 0
     master.wait_output("edited")
     assert master.stop() == 0
+
+
+def test_libraries_are_pinned_before_the_archive_is_checked(tmp_path, tmp_path_factory):
+    """The archive already survives its removal, whereas a library needs its file until then."""
+    release = install_with_archive(tmp_path / "release", tmp_path_factory)
+    (release.packages / "lowsuper/probes/runner.py").write_text("")
+    script = (
+        f"import sys; sys.path.insert(0, {str(release.packages)!r})\n"
+        "from lowsuper.importer import FINDER\n"
+        "from lowsuper.linux.loading.module_files import pin_in_steps\n"
+        "steps = pin_in_steps(is_client=False)\n"
+        "next(_ for _ in steps if not FINDER.archive.is_complete)\n"
+        "assert 'cronsim' in FINDER.pinned\n"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True, cwd=tmp_path)
