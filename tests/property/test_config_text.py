@@ -226,7 +226,7 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
         more = ",log=/var/log/x" if name.startswith("log_") else more
         more = ",health=tcp:80" if name.startswith("health_") else more
         more = f"pidfile=/p{more}"
-        if name in ("at", "every", "timezone", "jitter"):  # which contradict a pidfile
+        if name in ("at", "every", "timezone", "jitter", "stop_leftovers"):  # they reject pidfile
             more = "umask=022" if name in ("at", "every") else "at=@daily"
         if name in ("start", "overlap", "idle_stop", "keep_children"):  # and so do these
             more = "umask=022"
