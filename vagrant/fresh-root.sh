@@ -169,7 +169,7 @@ mount_file_systems() {
   mount -t sysfs sysfs sys
   bind_into_root /sys/fs/cgroup
   mount -t tmpfs tmpfs run
-  mount -t tmpfs tmpfs dev
+  mount -t tmpfs -o mode=755 tmpfs dev # lowsuper distrusts a directory that others can write
   for device in null zero full random urandom tty fuse net/tun; do
     bind_into_root "/dev/$device"
   done
