@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from imports import find_modules
+from imports import list_needed
 from requirements import describe
 from runtime import BASE_MODULES, LEGION_PACKAGES
 
@@ -88,7 +88,7 @@ def test_module_is_the_argument_of_the_interpreter(tmp_path, command, modules):
 
 def test_image_has_the_modules_that_are_imported_by_a_computed_name():
     """An appliance image contains every module that lowsuper can import in it."""
-    found = find_modules(*BASE_MODULES, without=("yaml", "ssl", *LEGION_PACKAGES))
+    found = list_needed(*BASE_MODULES, without=("yaml", "ssl", *LEGION_PACKAGES))
     subcommands = {"lowsuper.init.command", "lowsuper.check.command", "lowsuper.commands.power"}
     assert subcommands | {"lowsuper.config.daemon.restart"} <= found.keys()
     assert not {"pytest", "pyroute2"} & found.keys()
