@@ -392,13 +392,20 @@ def test_passes(services):
 
 
 @pytest.mark.slow
-def test_plugin_is_registered_and_loads_nothing():
+def test_plugin_is_registered_and_loads_nothing(tmp_path):
     project = tomllib.loads(Path(ROOT, "pyproject.toml").read_text())["project"]
     name = project["entry-points"]["pytest11"]["lowsuper"]
     assert hasattr(importlib.import_module(name), "services")
-    code = f"import sys, pytest, {name}; print(*(n for n in sys.modules if 'lowsuper' in n))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert set(done.stdout.split()) == {"lowsuper", name}
+    (tmp_path / "test_other.py").write_text(
+        "import sys\n"
+        "def test_other():\n"
+        "    loaded = {each for each in sys.modules if each.startswith('lowsuper')}\n"
+        f"    assert loaded == {{'lowsuper', '{name}'}}\n"
+    )
+    command = [sys.executable, "-m", "pytest", "-p", name]
+    env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
+    assert done.returncode == 0, done.stdout
 
 
 def test_editable_installation_adds_no_import_hook():
