@@ -6,7 +6,6 @@ import json
 import os
 import select
 import signal
-import sys
 
 import pytest
 
@@ -15,6 +14,7 @@ from lowsuper.linux.loop import HANGUP, READ, EventLoop
 from tests.support.control import Client, socket_of
 from tests.support.effort import times
 from tests.support.events import killed
+from tests.support.installed import install_with_archive
 from tests.support.masters import DAEMONS, DEADLINE, RUNTIME, Master, needs_root
 
 
@@ -200,14 +200,16 @@ def test_descriptor_is_registered_later_if_epoll_is_full(pipe, monkeypatch):
 @pytest.mark.slow
 @needs_root
 @pytest.mark.timing
-def test_master_loop_iterations_are_short(masters, tmp_path):
+def test_master_loop_iterations_are_short(masters, tmp_path, tmp_path_factory):
     """LOWSUPER_EFFORT=15 tries it with thousands of daemons."""
     count = max(200, times(200))
     lines = [f"attach-daemon2 = name=d{number},cmd=sleep 1000\n" for number in range(count)]
     path, report = masters.write("".join(lines)), tmp_path / "turns"
+    # A source tree has no archive, so its master pins all modules in one iteration.
+    python = install_with_archive(tmp_path / "installation", tmp_path_factory).python
 
     class Watched(Master):
-        program = (sys.executable, str(DAEMONS / "loop_timing.py"), str(report))
+        program = (str(python), str(DAEMONS / "loop_timing.py"), str(report))
 
     environ = {RUNTIME: str(masters.runtime)}
     master = masters.adopt(Watched(str(path), cwd=tmp_path, env=environ)).wait_ready()
