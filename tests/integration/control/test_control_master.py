@@ -578,7 +578,7 @@ def test_apply_in_jail_affects_only_changed_daemons(masters, jailed):
         assert client.daemon("db")["command"] == "/bin/sleep 2"
         assert client.daemon("web")["pid"] == web
     for more, reason in (
-        ("umask = 077\n", "changes to umask"),
+        ("master-as-root = true\n", "use reload"),
         ("attach-daemon2 = cmd=/bin/sleep 3,colour=red\n", "unknown daemon key"),
     ):
         masters.write(text + new.format(2) + more)

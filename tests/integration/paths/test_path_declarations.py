@@ -20,7 +20,7 @@ from lowsuper.config.instance.machine import MACHINE_KEYS
 from lowsuper.config.instance.options import OPTIONS
 from lowsuper.core.spec.hook import HookAction
 from tests.support.hosts.jails import make_root
-from tests.support.masters import Master, needs_root, wait_text
+from tests.support.masters import Master, needs_root
 
 USER = 4321
 # "ADDRESS NAME" is a line of hosts(5). Any other address can be the path of a socket.
@@ -346,15 +346,14 @@ def test_device_is_neither_replaced_nor_renamed(masters):
 
 
 @pytest.mark.parametrize("prefix", ["app/current/../../shared", "app/current/../shared"])
-def test_parent_component_after_a_link(masters, prefix):
+def test_parent_component_after_a_link_is_refused(masters, prefix):
     """The first path has the kernel's meaning, and the second that of earlier releases."""
     app, path = masters.directory / "app", f"{masters.directory}/{prefix}"
     (app / "releases/1").mkdir(parents=True)
     (app / "shared").mkdir()
     (app / "current").symlink_to("releases/1")
     (app / "shared/env").write_text("K=found\n")
-    masters.start(
-        f"[daemon:d]\ncommand = sh -c 'printenv K; exec sleep 600'\nenvfile = -{path}/env\n"
-        f"log = {path}/log\n"
-    )
-    wait_text(app / "shared/log", "found")
+    file = masters.write(f"[daemon:d]\ncommand = printenv K\nenvfile = -{path}/env\n")
+    result = masters.run("check", file)
+    assert result.returncode == 78
+    assert str(app / "shared/env") in result.stdout + result.stderr
