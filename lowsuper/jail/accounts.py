@@ -22,8 +22,16 @@ def learn_users(jail: JailSpec | None) -> None:
     if jail is None or jail.image is not None or os.geteuid() != 0:
         return
     with suppress(OSError):  # the users that are known remain
-        if _is_root_only("/etc/passwd") and _is_root_only("/etc/group"):
+        if are_files_root_only():
             passwd.learn_files()
+
+
+def are_files_root_only() -> bool:
+    """Return whether only root can have chosen the contents of the passwd and group files."""
+    try:
+        return _is_root_only("/etc/passwd") and _is_root_only("/etc/group")
+    except OSError:
+        return False
 
 
 def _is_root_only(path: str) -> bool:

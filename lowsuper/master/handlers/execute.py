@@ -26,6 +26,7 @@ lazy from lowsuper.control.server import ClientConnection, ResponseJob
 lazy from lowsuper.control.worker import WorkerPool
 lazy from lowsuper.core.spec.model import DaemonSpec
 lazy from lowsuper.core.supervisor import Supervisor
+lazy from lowsuper.jail.accounts import are_files_root_only
 lazy from lowsuper.master.handlers.context import RequestContext
 
 
@@ -71,6 +72,9 @@ def _refresh_user(
     names = yield from context.resolve((request.name,))
     spec = _choose(request.name, names, context.supervisor)
     if request.user:
+        jail = context.supervisor.spec.jail
+        if jail is not None and jail.has_separate_root and not are_files_root_only():
+            return  # whoever can modify them would choose the user
         user, _, group = request.user.partition(":")
         spec = spec.replace(user=user, group=group or None)
     elif isinstance(context.supervisor.states[spec.name], Up | AwaitingPidfile):
