@@ -38,7 +38,7 @@ ROOT_GROWTH = 4
 
 START_TIMEOUT_S = 600.0
 STOP_TIMEOUT_S = 120.0
-DISK_MODE = 0o600  # whoever can read an image or a disk can read every file in it
+DISK_MODE = 0o600  # read access to an image or a disk reveals every file in it
 
 
 def read_architecture(output: Path) -> Architecture:

@@ -74,7 +74,7 @@ def _refresh_user(
     if request.user:
         jail = context.supervisor.spec.jail
         if jail is not None and jail.has_separate_root and not are_files_root_only():
-            return  # whoever can modify them would choose the user
+            return  # another user could have changed the IDs
         user, _, group = request.user.partition(":")
         spec = spec.replace(user=user, group=group or None)
     elif isinstance(context.supervisor.states[spec.name], Up | AwaitingPidfile):
