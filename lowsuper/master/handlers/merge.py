@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from functools import partial
+from itertools import count
 
 from lowsuper.control.protocol import RequestError, error_response
 from lowsuper.control.server import PARK
@@ -26,14 +27,15 @@ class MergedJobs:
     def __init__(self, connection: ClientConnection, wake: Callable[[], None]) -> None:
         self._connection = connection
         self._wake = wake
-        self._jobs: list[ResponseJob] = []
+        self._jobs: dict[int, ResponseJob] = {}  # those that have not ended, by index
+        self._indexes = count()
         self._due = set[int]()  # the indexes of the jobs that may have output
         self._polled = set[int]()  # of those that read from a worker, which wakes the connection
 
     def add(self, names: list[str], create: JobFactory, *, is_polled: bool = False) -> None:
         """Add the job of some daemons. A polled job is resumed whenever the connection is."""
-        index = len(self._jobs)
-        self._jobs.append(_align(names, create(partial(self._resume, index))))
+        index = next(self._indexes)
+        self._jobs[index] = _align(names, create(partial(self._resume, index)))
         self._due.add(index)
         if is_polled:
             self._polled.add(index)
@@ -42,19 +44,22 @@ class MergedJobs:
         self._due.add(index)
         self._wake()
 
-    def run(self) -> Generator[bytes | int]:
-        """Yield the output of all jobs until the generator is closed, which finalizes them."""
-        count = 0
+    def run(self, may_end: Callable[[], bool]) -> Generator[bytes | int]:
+        """Yield the output of all jobs. Closing the generator finalizes them.
+
+        It returns if `may_end` is true when no job is left.
+        """
+        turns = 0
         try:
-            while True:
+            while self._jobs or not may_end():
                 due = self._due | self._polled
                 self._due = set()  # a job that sends a line, or is resumed meanwhile, is due again
-                count += len(due)
+                turns += len(due)
                 is_last = self._connection.is_last_turn  # no event will resume a job any more
-                if count >= SWEEP_INTERVAL or is_last:
-                    due = set(range(len(self._jobs)))
-                    count = 0
-                for index in sorted(due):
+                if turns >= SWEEP_INTERVAL or is_last:
+                    due = set(self._jobs)
+                    turns = 0
+                for index in sorted(due & self._jobs.keys()):
                     yield from self._send_line(index)
                 # The master may have begun to exit while this generator was suspended.
                 needs_last_sweep = self._connection.is_last_turn and not is_last
@@ -75,6 +80,9 @@ class MergedJobs:
             if isinstance(chunk, bytes) and chunk.endswith(b"\n"):
                 self._due.add(index)
                 return
+        del self._jobs[index]
+        self._polled.discard(index)
+        self._due.add(index)  # lets `run` notice the end before it waits
 
 
 def _align(names: list[str], job: ResponseJob) -> ResponseJob:

@@ -1,8 +1,12 @@
-"""Following the output of a daemon whose `log` changes."""
+"""Following output and events while the configuration changes."""
+
+from contextlib import ExitStack
 
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.masters import find_children
+from tests.support.polling import wait_until
 
 DAEMON = "[daemon:d]\ncommand = echo one; exec sleep 1000\nmin_uptime = 0\n"
 LOGS = {"buffer": "", "first": "log = {T}/first\n", "second": "log = {T}/second\n"}
@@ -45,3 +49,80 @@ def test_follower_of_several_daemons_gains_the_new_log(masters, old):
     masters.write(other + DAEMON.replace("echo one", "echo two") + LOGS["second"])
     assert masters.launch("apply").wait() == 0
     follower.wait_output("d . two")
+
+
+def talker(word, keys="", name="w"):
+    return (
+        f"[daemon:{name}]\ncommand = echo {word}$REPLICA; exec sleep 1000\nmin_uptime = 0\n{keys}"
+    )
+
+
+def edition(text, options=""):
+    return f"[lowsuper]\nedition = 2\n{options}{talker('idle', name='other')}{text}"
+
+
+def apply(masters, text):
+    masters.write(text)
+    with Client(socket_of(masters)) as client:
+        ticket = client.done("apply")["ticket"]
+        client.done("wait", ticket=ticket, **{"for": "verdict"})
+
+
+@pytest.mark.parametrize("log", ["", "log = ring\n", "log = {T}/%(replica).log\n"])
+def test_follower_of_a_set_gains_added_and_returning_replicas(masters, log):
+    masters.start(edition(talker("a", f"replicas = 1\n{log}")))
+    follower = masters.launch("logs", "-f", "w")
+    follower.wait_output("a1")
+    apply(masters, edition(talker("a", f"replicas = 2\n{log}")))
+    follower.wait_output("w-2 .*a2")
+    apply(masters, edition(""))
+    apply(masters, edition(talker("b", f"replicas = 1\n{log}")))
+    follower.wait_output("w-1 .*b1")
+    apply(masters, edition(talker("c", f"replicas = 1\n{log}")))
+    follower.wait_output("w-1 .*c1")
+    assert [line[-2:] for line in follower.lines] == ["a1", "a2", "b1", "c1"]
+
+
+def test_follower_of_both_streams_gains_the_standard_error_of_a_new_daemon(masters):
+    masters.start(edition(""))
+    follower = masters.launch("logs", "-f", "--both")
+    follower.wait_output("idle")
+    apply(masters, edition(talker("oops >&2; echo fine", "log_stderr = {T}/errors\n")))
+    follower.wait_output(r"w \(stderr\) .*oops")
+    assert sum("idle" in line for line in follower.lines) == 1
+
+
+def test_relative_log_is_followed_through_releases_with_few_workers(masters, tmp_path):
+    def release(number):
+        (tmp_path / f"r{number}").mkdir()
+        return edition(talker(f"release{number}", "log = w.log\n"), f"chdir = {{T}}/r{number}\n")
+
+    master = masters.start(release(0))
+    follower = masters.launch("logs", "-f", "w")
+    for number in range(4):
+        follower.wait_output(f"release{number}")
+        apply(masters, release(number + 1))
+    follower.wait_output("release4")
+    wait_until(lambda: len(find_children(master.pid, "lowsuper-worker")) <= 2)
+
+
+def test_events_of_a_selection_equal_those_that_everything_has_for_it(masters):
+    def read_names(client):
+        events = iter(client.next, None)
+        return [(each["daemon"], each["event"]) for each in events if each["daemon"]]
+
+    words = ("up", "up again")
+    keys = "overlap = true\nready = log:up\ngroups = site\n"
+    master = masters.start(edition(talker("up", f"replicas = 1\n{keys}")))
+    with ExitStack() as stack:
+        clients = [stack.enter_context(Client(socket_of(masters))) for _ in range(4)]
+        clients[0].done("wait", names=["*"])
+        for client, names in zip(clients, ([], ["w"], ["site"], ["w*"]), strict=True):
+            client.done("events", names=names)
+        for text in (talker("up", f"replicas = 2\n{keys}"), "", *(talker(x, keys) for x in words)):
+            apply(masters, edition(text))
+        assert master.stop() == 0
+        everything, *selections = map(read_names, clients)
+    expected = [each for each in everything if each[0] != "other"]
+    assert {"w-2", "w", "w~1"} <= {name for name, _ in expected}
+    assert selections == [expected] * 3
