@@ -8,14 +8,15 @@ from __future__ import annotations
 import os
 from collections.abc import Container
 from contextlib import closing
-from errno import ENOBUFS, ENODEV
+from errno import ELOOP, ENOBUFS, ENODEV
 from fcntl import ioctl
 from stat import S_ISBLK
 from struct import Struct
 
 from lowsuper.linux import proc
-from lowsuper.linux.files import MAX_LINKS, suppress_errno
+from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.netlink import NETLINK
+from lowsuper.linux.paths.walk import PathWalk
 from lowsuper.linux.primitives import _socket
 
 UEVENT = 15  # NETLINK_KOBJECT_UEVENT
@@ -163,17 +164,11 @@ def _attribute(number: str, name: str) -> str:
 
 def resolve_mount_point(path: str, mount_points: Container[str]) -> str:
     """Resolve the symbolic links in an absolute path that are on the root file system."""
-    resolved = "/"
-    parts = path.split("/")
-    links = 0
-    while parts and links < MAX_LINKS:
-        parent = resolved
-        resolved = os.path.normpath(os.path.join(resolved, parts.pop(0)))
-        if resolved != "/" and resolved in mount_points:
-            break
-        if os.path.islink(resolved):
-            target = os.path.join(parent, os.readlink(resolved))
-            resolved = "/"
-            parts = [*target.split("/"), *parts]
-            links = links + 1
-    return os.path.normpath(os.path.join(resolved, *parts))
+    walk = PathWalk(path)
+    with suppress_errno(ELOOP):
+        for current in walk:
+            if current != "/" and current in mount_points:
+                break
+            if os.path.islink(current):
+                walk.follow(os.readlink(current))
+    return os.path.normpath(walk.join_rest())

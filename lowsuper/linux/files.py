@@ -8,8 +8,6 @@ from contextlib import contextmanager, suppress
 
 from lowsuper.core.base.errors import KernelError
 
-MAX_LINKS = 40  # in one path; see path_resolution(7)
-
 
 class closing_fd:  # noqa: N801  # used like a function; a generator would take four times as long
     """Close a descriptor at the end of a block, like `contextlib.closing`."""

@@ -13,13 +13,13 @@ from collections.abc import Collection
 from contextlib import ExitStack, suppress
 
 from lowsuper.core.base.record import Record
-from lowsuper.linux.files import MAX_LINKS
 from lowsuper.linux.paths.safepath import (
     PATH_FLAGS,
     absolute_path,
     describe_fd,
     has_writers_besides,
 )
+from lowsuper.linux.paths.walk import MAX_LINKS
 
 EVERYONE = -1  # in place of a group
 # See acl(5) and linux/posix_acl_xattr.h.

@@ -20,8 +20,9 @@ from contextlib import suppress
 from errno import ELOOP, ENOTDIR
 
 from lowsuper.core.base.errors import LowsuperError
-from lowsuper.linux.files import MAX_LINKS, closing_fd
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import lib
+from lowsuper.linux.paths.walk import MAX_LINKS
 lazy from lowsuper.linux.paths import pathpolicy
 
 PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
