@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from errno import EADDRNOTAVAIL, EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV, ESRCH
 from struct import Struct
 from time import monotonic
+lazy from ipaddress import ip_network
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.files import suppress_errno
@@ -178,12 +179,10 @@ def find_broadcast(text: str) -> str:
 
     The kernel does not derive it, so programs that ask for it would get 0.0.0.0.
     """
-    address, _, length = text.partition("/")
-    family, packed = pack_address(address)
-    if family == socket.AF_INET6 or int(length) >= 31:
+    network = ip_network(text, strict=False)
+    if network.version == 6 or network.prefixlen >= 31:
         return ""
-    broadcast = int.from_bytes(packed) | 0xFFFFFFFF >> int(length)
-    return socket.inet_ntoa(broadcast.to_bytes(4))
+    return str(network.broadcast_address)
 
 
 def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
