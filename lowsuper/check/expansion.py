@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from lowsuper.check.ineffective import SettingWarning
 from lowsuper.config.daemon.images import IMAGE_ROOT
+from lowsuper.core.base.text import decode_file
 from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, RELOAD_COMMAND, STOP_COMMAND
 from lowsuper.process.plan import MASTER_PREFIX, MASTER_VARIABLES
 lazy from lowsuper.core.spec import template
@@ -57,7 +57,7 @@ def _check_file(
 ) -> Iterator[SettingWarning]:
     """Check the references in an environment file, and add its variables to `visible`."""
     numbers = []
-    for number, line in enumerate(os.fsdecode(data).removeprefix("\ufeff").split("\n"), 1):
+    for number, line in enumerate(decode_file(data).split("\n"), 1):
         if not (assignment := _ASSIGNMENT.match(line)):
             continue
         name, value = assignment.groups()

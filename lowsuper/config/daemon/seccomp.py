@@ -112,7 +112,7 @@ def parse_calls(text: str, path: str, problems: list[ConfigProblem]) -> tuple[st
     names = syscall_names()
     rules = []
     max_problems = len(problems) + _MAX_ERRORS
-    for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
+    for number, line in enumerate(text.split("\n"), 1):
         word = line.partition("#")[0].strip()
         if not word:
             continue

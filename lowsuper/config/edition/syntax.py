@@ -17,7 +17,7 @@ def join_lines(text: str) -> tuple[str, list[SyntaxIssue]]:
     parts: list[str] = []  # of the value that can be continued
     key_indent = key_number = 0
     in_daemon = False
-    for number, raw in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
+    for number, raw in enumerate(text.split("\n"), 1):
         line = raw.strip(_BLANKS)
         indent = len(raw[: raw.find(line)].expandtabs())
         lines.append([])

@@ -224,7 +224,7 @@ def _open_loop(name: str, value: str) -> RequestGenerator[ControlBlock | Request
     response = yield from read_source(value)
     if isinstance(response, RequestFailure):
         return response
-    lines = response.text.removeprefix("\ufeff").split("\n")
+    lines = response.text.split("\n")
     if lines[-1] == "":
         lines.pop()
     items = tuple(line.rstrip("\r") for line in lines)

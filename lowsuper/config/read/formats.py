@@ -37,8 +37,6 @@ _CONSTANTS = {"true": "1", "false": "0", "null": None}
 _BARE_DIRECTIVES = END_MARKERS | {"else", "if-reload", "if-not-reload"}
 _MAX_YAML_NODES = 250_000
 _MAX_YAML_DEPTH = 200
-_LIBYAML_FAULTS = ("unexpected ':'", "an indentation space", "unknown directive", "incompatible")
-"""libyaml's errors for valid YAML: {data:}, a block that begins with a tab, %NAME and %YAML 1.3."""
 
 
 class FormatError(ValueError):
@@ -70,7 +68,7 @@ def parse_text(
     Raises:
         FormatError: The file is malformed.
     """
-    text, issues = expand_all_magic(text.removeprefix("\ufeff"), magic)
+    text, issues = expand_all_magic(text, magic)
     if kind == XML:
         return _parse_xml(text, selected, issues)
     budget = budget or SizeBudget()
@@ -137,9 +135,8 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401, C901  # PyYAML has no types
         loader = getattr(yaml, "CSafeLoader", PureLoader)
         try:
             _check_yaml_size(yaml.parse(text, Loader=loader))
-        except yaml.MarkedYAMLError as error:
-            if not any(each in str(error.problem) for each in _LIBYAML_FAULTS):
-                raise
+        except yaml.MarkedYAMLError:
+            # libyaml rejects some valid YAML, such as {data:} and a block that begins with a tab.
             loader = PureLoader
             _check_yaml_size(yaml.parse(text, Loader=loader))
         return yaml.compose(text, Loader=loader)

@@ -6,6 +6,8 @@ import os
 import select
 import time
 
+from lowsuper.core.base.text import UTF_16_MARKS, UTF_16_REASON, decode_file
+
 MAX_BYTES = 4 << 20
 """Maximum file size in bytes."""
 MAX_LINE_LENGTH = 1 << 20
@@ -57,8 +59,8 @@ def decode(data: bytes) -> str:
     Raises:
         UnreadableError: The data is binary, is UTF-16 or has an overlong line.
     """
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        raise UnreadableError("unsupported encoding UTF-16; save the file as UTF-8")
+    if data.startswith(UTF_16_MARKS):
+        raise UnreadableError(UTF_16_REASON)
     offset = data.find(b"\0")
     if offset >= 0:
         line = data.count(b"\n", 0, offset) + 1
@@ -70,4 +72,4 @@ def decode(data: bytes) -> str:
             line = data.count(b"\n", 0, start) + 1
             raise UnreadableError(f"line {line} is longer than {MAX_LINE_LENGTH >> 20} MiB")
         start = end + 1
-    return data.decode("utf-8", "surrogateescape")
+    return decode_file(data)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterator
 from errno import EINVAL
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.text import UTF_16_MARKS, UTF_16_REASON, decode_file
 from lowsuper.core.spec.values import EnvChange
 
 COMMENT_ADVICE = "quote the value, or set envfile_syntax to compose or systemd"
@@ -42,13 +44,10 @@ def describe_comments(data: bytes) -> list[str]:
 
 def _read_assignments(data: bytes, path: str) -> Iterator[tuple[int, EnvChange, str]]:
     """Yield the line number, the assignment, and the text after "=" unless that is quoted."""
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        raise KernelError(
-            _CALL, EINVAL, path, "unsupported encoding UTF-16; save the file as UTF-8"
-        )
-    # Unlike text, bytes are split only at LF, CR and CRLF.
-    raw_lines = data.removeprefix("\ufeff".encode()).splitlines(keepends=True)
-    lines = enumerate((each.decode("utf-8", "surrogateescape") for each in raw_lines), 1)
+    if data.startswith(UTF_16_MARKS):
+        raise KernelError(_CALL, EINVAL, path, UTF_16_REASON)
+    # Unlike splitlines, this ends a line only at LF, CR and CRLF.
+    lines = enumerate(io.StringIO(decode_file(data), newline=""), 1)
     for number, line in lines:
         if line.lstrip()[:1] in ("", "#", ";"):
             continue

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import os
 import posixpath
 
 from lowsuper.config.load import load
@@ -23,6 +24,7 @@ from lowsuper.config.read.requests import (
     RunCommand,
 )
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.text import decode_file
 from lowsuper.core.spec.dotenv import parse_dotenv
 
 CWD = "/srv/app/conf"
@@ -50,7 +52,7 @@ class FakeEnvironment:
                 full = posixpath.join(CWD, path)
                 found = self.files.get(full)
                 if isinstance(found, str):
-                    return FileContents(found, full, 7)
+                    return FileContents(decode_file(os.fsencode(found)), full, 7)
                 return RequestFailure("No such file or directory", is_missing=True)
             case RunCommand(text):
                 return FileContents(self.commands.get(text, UNKNOWN))
