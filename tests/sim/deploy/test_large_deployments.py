@@ -7,6 +7,7 @@ import pytest
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.master.deploy import trials
+from tests.sim.scenario import Operator
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
 MILLISECOND = SECOND // 1000
@@ -83,3 +84,18 @@ def test_rejected_release_reaches_none_of_the_rollouts_that_are_left():
     releases = find_releases(world.run(60 * SECOND))
     assert {releases[f"d{n}"] for n in range(60, 120)} == {1}
     assert not world.supervisor.master.deployment.rollouts
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["ready=notify", "health=exec:true", "release=/r2", "rlimit_nofile=9", "pre_start=true"],
+)
+def test_revert_leaves_the_components_alone(change):
+    """Their update takes time for each daemon in the file."""
+    operator = Operator()
+    operator.play("boot web: v1")
+    operator.play(f"apply web: v2 {change} (2s)")
+    updates = []
+    operator.master.update_resources = lambda: updates.append(change)
+    assert "start web:v1" in operator.play("crash web")
+    assert updates == []
