@@ -18,7 +18,7 @@ from lowsuper.core.spec.container import KERNEL_CONTROLS
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.seccomp import JAIL_CAPS
 from lowsuper.linux import mount, native, proc
-from lowsuper.linux.files import closing_fd, suppress_errno
+from lowsuper.linux.files import close_with, closing_fd, suppress_errno
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.process.container import list_masks
 lazy from lowsuper.core.spec.jail import JailSpec
@@ -61,7 +61,7 @@ def _keeping_entries(jail: JailSpec) -> Iterator[None]:
         tree_fds = {}
         for target, source in sources.items():
             tree_fd = mount.clone_tree(source, recursive=False)
-            tree_fds[target] = stack.enter_context(closing_fd(tree_fd))
+            tree_fds[target] = close_with(stack, tree_fd)
         yield
         for target, tree_fd in tree_fds.items():
             os.makedirs(target, exist_ok=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 from lowsuper.core.base.errors import KernelError
 
@@ -22,6 +22,12 @@ class closing_fd:  # noqa: N801  # used like a function; a generator would take 
 
     def __exit__(self, *_: object) -> None:
         os.close(self._fd)
+
+
+def close_with(stack: ExitStack, fd: int) -> int:
+    """Return a descriptor that `stack` closes. `enter_context` would import `inspect` for that."""
+    stack.callback(os.close, fd)
+    return fd
 
 
 @contextmanager

@@ -6,14 +6,13 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
-from lowsuper.control.disabled_record import configured_directory, find_record
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import ControlCommand, DisabledChanged
 from lowsuper.linux import proc
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.process.user import resolve_master
-lazy from lowsuper.control.disabled_record import DisabledRecord
+lazy from lowsuper.control.disabled_record import DisabledRecord, configured_directory, find_record
 lazy from lowsuper.core.master import disabled
 lazy from lowsuper.core.spec.machine import FALLBACK
 lazy from lowsuper.core.spec.model import MasterSpec

@@ -8,9 +8,9 @@ ports in the names of abstract sockets, which vanish with it.
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Iterable
 from contextlib import suppress
+lazy import socket
 
 from lowsuper.linux import proc, process_identity
 from lowsuper.linux.holders import describe_process, link_target, read_link

@@ -18,13 +18,13 @@ from lowsuper.core.events import Exited, KillDomainEmpty, SpawnFailed
 from lowsuper.linux.files import close_all
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import NSINIT, SHIM, SpawnPlan
-from lowsuper.process.secret_files import mount_credentials
 from lowsuper.process.spawn import ChildProcess, send_fence, send_survive
 lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.events import DaemonEvent
 lazy from lowsuper.core.saved_state import SavedRun
 lazy from lowsuper.core.spec.values import DomainType
 lazy from lowsuper.process.context import ProcessContext
+lazy from lowsuper.process.secret_files import mount_credentials
 lazy from lowsuper.process.spawn import Spawner
 
 KILL_TIMEOUT: Ns = 5 * SECOND  # a process that survives SIGKILL this long is stuck in the kernel

@@ -26,7 +26,7 @@ from lowsuper.core.base.errors import (
 )
 from lowsuper.core.base.record import Record
 from lowsuper.linux import mount
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import close_with
 from lowsuper.linux.loop import HANGUP
 from lowsuper.linux.native import RESOLVE_IN_ROOT, openat2
 from lowsuper.process.command_run import spawn_command
@@ -149,7 +149,7 @@ def _open_ptmx(pid: int) -> int:
     """Allocate a pseudoterminal, preferably one that has a name in the daemon's /dev/pts."""
     with ExitStack() as stack:
         with suppress(OSError):
-            root_fd = stack.enter_context(closing_fd(os.open(f"/proc/{pid}/root", os.O_PATH)))
+            root_fd = close_with(stack, os.open(f"/proc/{pid}/root", os.O_PATH))
             flags = os.O_PATH | os.O_CLOEXEC
             fd = openat2(root_fd, "/dev/pts/ptmx", flags, resolve=RESOLVE_IN_ROOT)
             stack.callback(os.close, fd)

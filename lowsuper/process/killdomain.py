@@ -19,7 +19,6 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import send_signal
-from lowsuper.process.guard import GuardProcess, start_guard
 from lowsuper.process.plan import EXEC, NSINIT, SHIM
 from lowsuper.process.spawn import ChildProcess, wait_readable
 lazy from lowsuper.cgroup import leaf as leaves
@@ -35,6 +34,7 @@ lazy from lowsuper.core.spec.values import CgroupSetting, DomainType
 lazy from lowsuper.linux.inherited_fds import InheritedFd
 lazy from lowsuper.process.context import ProcessContext
 lazy from lowsuper.process.deadlines import FenceRegistry, fence_unsupported_error
+lazy from lowsuper.process.guard import GuardProcess, start_guard
 
 COMMAND_LINE = "cmdline"
 TIMEOUT_MS = 5000  # for the guard to exit

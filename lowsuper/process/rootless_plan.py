@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from stat import S_ISFIFO, S_ISVTX
 
 from lowsuper.linux import mount, subordinate_ids
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import close_with, closing_fd
 from lowsuper.linux.host_paths import HostPath
 from lowsuper.linux.native import lib
 from lowsuper.linux.paths.safepath import canonical_path
@@ -110,7 +110,7 @@ def _open_files(plan: SpawnPlan, stack: ExitStack) -> tuple[FdSource, ...]:
                 fd = pathpolicy.open_path(name, "modify", flags, source.mode, exposed=plan.exposed)
         except OSError as error:
             raise pathpolicy.wrap("log" if is_log else "open", name, error) from None
-        return FdSource(source.target, stack.enter_context(closing_fd(fd)))
+        return FdSource(source.target, close_with(stack, fd))
 
     return tuple(each if each.fd >= 0 else open_source(each) for each in plan.fds)
 
@@ -133,7 +133,8 @@ def _resolve_sources(plan: SpawnPlan, stack: ExitStack) -> list[tuple[SpawnMount
             if is_standard and isinstance(error, FileNotFoundError):
                 continue
             raise pathpolicy.wrap("mounts", path, error) from None
-        found.append((each, stack.enter_context(closing(source))))
+        stack.callback(source.close)
+        found.append((each, source))
     return found
 
 

@@ -19,7 +19,7 @@ from errno import EINVAL, EPERM
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.protection import TMP_DIRECTORIES
 from lowsuper.linux import mount
-from lowsuper.linux.files import close_all, closing_fd
+from lowsuper.linux.files import close_all, close_with
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import lib, move_high
 from lowsuper.process.plan import SpawnMount, encode
@@ -125,7 +125,7 @@ def _excursion() -> Iterator[int]:
     with ExitStack() as stack:
 
         def hold(path: str, flags: int) -> int:
-            return stack.enter_context(closing_fd(os.open(path, flags)))
+            return close_with(stack, os.open(path, flags))
 
         process_fd, namespace_fd = hold("/proc/self", _PATH_DIRECTORY), hold("/proc/self/ns/mnt", 0)
         root_fd, directory_fd = hold("/", _PATH_DIRECTORY), hold(".", _PATH_DIRECTORY)

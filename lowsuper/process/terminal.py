@@ -16,10 +16,10 @@ See credentials(7), tcsetpgrp(3) and termios(3).
 from __future__ import annotations
 
 import os
-import termios
 from collections.abc import Callable
 from contextlib import suppress
 from select import POLLIN, poll
+lazy import termios
 lazy from typing import Never
 
 from lowsuper.core.base.errors import EXIT_FAILED

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 
-from lowsuper.core.base.aliases import make_alias
 from lowsuper.core.daemon import Backoff, Down, Finished, Stopping, Up
-from lowsuper.core.master import kept
 from lowsuper.core.master.conditions import has_failed, has_finished, is_inactive, is_ready, run_of
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.pending import find_dropped
 from lowsuper.core.master.states import reuse_latest
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
+lazy from lowsuper.core.base.aliases import make_alias
 lazy from lowsuper.core.base.units import RunId
 lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master import kept
 lazy from lowsuper.core.master.states import Daemons, MasterState
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
