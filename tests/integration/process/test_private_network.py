@@ -195,7 +195,8 @@ def test_image_knows_its_peers_and_can_notify(site):
     site.write(text + MEMBER.replace("web", "db"))
     client.apply(wait=True)
     hosts = client.exec("web", ["cat", "/etc/hosts"]).stdout.splitlines()
-    assert {"127.0.0.1 web", "127.0.0.1 db"} <= {*hosts}
+    assert hosts[0] == "127.0.0.1 localhost"
+    assert hosts.index("127.0.0.1 db") < hosts.index("127.0.0.1 web")  # and thus the host's entries
     assert pid_of(client, "web") == web
 
 
