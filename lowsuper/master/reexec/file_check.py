@@ -10,13 +10,15 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from errno import ENOENT
-from stat import S_ISREG
+from stat import S_ISDIR, S_ISREG
 lazy from typing import Any
 
 from lowsuper.config.read.expand import OPERAND_ADVICE
 from lowsuper.core.base.errors import WARNING, ConfigError, LowsuperError, SpawnPlanError
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.report.evidence import Fault
 from lowsuper.core.spec.values import COMMAND_LINE
+from lowsuper.linux import passwd
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.master.config_loader import find_checksum, read_owners
 lazy from lowsuper.check.inputs import list_paths
@@ -29,6 +31,9 @@ type FindProblems = Callable[[], Sequence[ConfigProblem]]
 
 MAX_LINES = 50  # of errors, in the log and in each `hello`
 MAX_LOCATIONS = 3  # in the text of the problem
+RETRY_INTERVAL = (
+    10 * SECOND
+)  # an error can also be corrected elsewhere, such as by installing a program
 
 
 class FileCheck:
@@ -40,7 +45,8 @@ class FileCheck:
     def __init__(self, context: MasterContext) -> None:
         self._context = context
         self._fingerprint: list[int] | None = None  # of the inputs that were checked
-        self._blamed: list[str] = []  # the files with errors; a specification lists no `@(FILE)`
+        self._checked_at = 0
+        self._blamed: list[str] = []  # the files with errors, which a specification may not list
         self.lines: list[str] = []
         """The errors and changed values, or the reason why the files could not be checked."""
         self.fault: Fault | None = None
@@ -52,6 +58,8 @@ class FileCheck:
             return True
         if self.fault is None:
             return False
+        if self._context.loop.now() - self._checked_at >= RETRY_INTERVAL:
+            return True
         present = _take_fingerprint(_list_inputs(self._context.spec))
         return present + _take_fingerprint(self._blamed) != self._fingerprint
 
@@ -62,6 +70,7 @@ class FileCheck:
             for line in lines:
                 self._context.log.put(line, WARNING)
         self.lines = lines
+        self._checked_at = self._context.loop.now()
         self._fingerprint = result.get("fingerprint", [])
         self._blamed = result.get("blamed", [])
         if locations := result.get("locations"):
@@ -95,7 +104,8 @@ def check_files(
     shown = errors + [each for each in problems if each.advice == OPERAND_ADVICE]
     result["lines"] = [diagnostics.format_problem(each) for each in shown[:MAX_LINES]]
     result["locations"] = list(locations)[:MAX_LOCATIONS]
-    result["blamed"] = list({each.origin.file for each in errors[:MAX_LINES]})
+    blamed = {each.origin.file for each in errors[:MAX_LINES]}
+    result["blamed"] = list(blamed.union(map(os.path.dirname, blamed)))  # for a file beside them
     result["fingerprint"] += _take_fingerprint(result["blamed"])
     return result
 
@@ -105,14 +115,17 @@ def _list_inputs(spec: MasterSpec) -> set[str]:
 
 
 def _take_fingerprint(paths: Iterable[str]) -> list[int]:
-    """Return numbers that change with the text, owner or mode of an input on a local disk."""
+    """Return numbers that change with the users, or the text, owner or mode of a local input."""
     local = []
+    numbers = [number for each in passwd.sign_files() for number in each]
     with closing(LocalFiles()) as files:  # the master must not wait for a file server
         for path in sorted(paths):
             with suppress(OSError):
-                files.stat(path)
+                status = files.stat(path)
                 local.append(path)
-    numbers = [find_checksum(path) for path in local]
+                if status is not None and S_ISDIR(status.st_mode):
+                    numbers.append(status.st_mtime_ns)
+    numbers += map(find_checksum, local)
     for owner_and_mode in read_owners(local).values():
         numbers += owner_and_mode
     return numbers

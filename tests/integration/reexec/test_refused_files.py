@@ -185,3 +185,25 @@ def test_refused_smart_daemon_keeps_running_and_is_adopted_by_apply(masters):
         assert pids(client) == before
     assert masters.run("stop", "db").returncode == 0
     assert masters.run("shutdown").returncode == 0
+
+
+def test_problem_ends_when_a_new_file_supplies_what_was_missing(masters):
+    (masters.directory / "conf.d").mkdir()
+    masters.start(f"{HEAD}for-glob = {{T}}/conf.d/*.ini\nini = %(_)\nendfor =\n{SSH}")
+    added = masters.directory / "conf.d/mail.ini"
+    added.write_text("[daemon:mail]\ncommand = sleep 1001\nrequires = spool\n")
+    assert masters.run("reexec", "-q").returncode == 0
+    assert list_reasons(masters) == [("(master)", "invalid-config")]
+    added.with_name("spool.ini").write_text("[daemon:spool]\ncommand = sleep 1002\n")
+    assert list_reasons(masters) == []
+
+
+def test_refused_apply_is_no_problem_once_its_new_file_is_removed(masters):
+    (masters.directory / "conf.d").mkdir()
+    masters.start(f"{HEAD}for-glob = {{T}}/conf.d/*.ini\nini = %(_)\nendfor =\n{SSH}")
+    added = masters.directory / "conf.d/mail.ini"
+    added.write_text("[daemon:mail]\ncommand = sleep 1001\nrestart = maybe\n")
+    assert masters.run("apply").returncode != 0
+    assert list_reasons(masters) == [("(master)", "not-deployed")]
+    added.unlink()
+    assert list_reasons(masters) == []
