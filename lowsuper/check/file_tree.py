@@ -13,6 +13,7 @@ from errno import ENOENT
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.paths import staging
 from lowsuper.process.namespaces import resolve_links
 lazy from lowsuper.linux.loading.pinning import pin_modules
 lazy from lowsuper.process.plan import UserIdentity
@@ -111,6 +112,8 @@ class FileTree:
             OSError: The path leads to no file. `filename` is the component that is missing.
             UnusableError: The user cannot search one of the directories.
         """
+        if path.startswith("/") and self.has_host_root:
+            path = staging.redirect(path)  # a preview must find the files of the new release
         return self._attempt(lambda: self._find(path, directory, user))
 
     def _attempt[T](self, look_up: Callable[[], T]) -> T:

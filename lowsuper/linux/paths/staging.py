@@ -1,4 +1,4 @@
-"""Staged links, with which `diff --release` previews a switch of the `release` link.
+"""Staged links, with which `--release` tries a directory before it switches the link.
 
 The client creates `.current.TOKEN~` beside `current`, and sends only the token. So a client can
 make the master read a directory only if it could switch the real link, and the path policy judges
@@ -24,6 +24,11 @@ def name_staged(name: str, token: str) -> str:
 def select(token: str) -> None:
     """Let `redirect` use the links with this token. Only for a worker that exits afterwards."""
     _selected["token"] = token
+
+
+def is_selected() -> bool:
+    """Return whether this process reads through a staged link."""
+    return bool(_selected["token"])
 
 
 def redirect(path: str, directory: str = "/") -> str:
