@@ -21,7 +21,7 @@ lazy from lowsuper.cgroup import paths
 lazy from lowsuper.core.base.units import RunId
 lazy from lowsuper.master.context import MasterContext
 lazy from lowsuper.master.daemons.manager import DaemonRunner
-lazy from lowsuper.sdnotify.peers import TrackedRun
+lazy from lowsuper.process.protocols import TrackedRun
 
 type Runs = list[tuple[str, TrackedRun]]
 type SenderKey = tuple[str, int]

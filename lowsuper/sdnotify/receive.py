@@ -43,8 +43,8 @@ lazy from lowsuper.core.spec.model import DaemonSpec
 lazy from lowsuper.linux.loop import EventLoop
 lazy from lowsuper.linux.primitives import _socket
 lazy from lowsuper.process.plan import UserIdentity
+lazy from lowsuper.process.protocols import TrackedRun
 lazy from lowsuper.sdnotify.addresses import FileGuard
-lazy from lowsuper.sdnotify.peers import TrackedRun
 
 type MainPidHandler = Callable[[str, int, ProcessInfo], None]
 """Receives a daemon's name, and a pidfd and the attributes of the process that it has named."""
