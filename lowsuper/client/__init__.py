@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from lowsuper.client.connection import (
     ClientError,
+    IncompleteOutputWarning,
     NoMasterError,
     NotPermittedError,
     UnknownNameError,
@@ -30,6 +31,7 @@ __all__ = [
     "ClientError",
     "Daemon",
     "Exit",
+    "IncompleteOutputWarning",
     "NoMasterError",
     "NotPermittedError",
     "Problem",

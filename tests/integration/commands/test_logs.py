@@ -71,7 +71,7 @@ def test_overwritten_output_is_reported(masters, count, is_complete):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "keys"), [("master.log", ""), ("a.log.1", "log = {T}/a.log")])
+@pytest.mark.parametrize(("name", "keys"), [("master.log", ""), ("a.log.1.gz", "log = {T}/a.log")])
 def test_output_from_before_the_master_is_reported_if_it_is_recent_enough(masters, name, keys):
     file = masters.directory / name
     file.write_text("earlier\n")

@@ -1,13 +1,17 @@
-"""What `lowsuper logs` says about the output that it does not show."""
+"""What `lowsuper logs` finds, with and without a master, and what it says about the rest."""
 
 from __future__ import annotations
 
+import json
+import os
+import re
 import subprocess
 
 import pytest
 
 from tests.support.live.logs import daemon, logs
 from tests.support.masters import Master, wait_text
+from tests.support.polling import wait_until
 
 HEAD = "[lowsuper]\nstate-dir = {T}/state\n"
 
@@ -27,17 +31,78 @@ def test_pipe_is_told_of_omitted_lines(masters, tmp_path):
         assert len(logs(masters, "more", stderr=full).stdout.split()) == 10
 
 
-def test_error_without_a_master_names_the_files(masters, tmp_path):
-    text = daemon("true", "log = {T}/web.log\nreplicas = 2") + daemon("true", name="other")
-    path = masters.write(HEAD + "logto = {T}/master.log\nenv = A=@(exec://touch {T}/ran)\n" + text)
-    files = {"web": tmp_path / "web.log", "other": tmp_path / "master.log"}
-    for file in files.values():
-        file.touch()
-    for name in files:
-        result = logs(masters, "--instance", str(path), name)
-        assert result.returncode
-        assert [each for each, file in files.items() if str(file) in result.stderr] == [name]
+def write_night(directory):
+    """Write a log of 36000 lines, a hundred per minute, as logrotate(8) would leave it."""
+    minutes = [f"2020-01-01T{n // 60:02}:{n % 60:02}:00.000Z" for n in range(360)]
+    lines = [f"{stamp} {n}\n" for stamp in minutes for n in range(100)]
+    for index, name in enumerate(("web.log.2", "web.log.1", "web.log")):
+        (directory / name).write_text("".join(lines[index * 12000 : (index + 1) * 12000]))
+    (directory / "web.log.3.gz").touch()
+    os.utime(directory / "web.log.3.gz", (1577836000,) * 2)  # shortly before the first line
+    return lines
+
+
+@pytest.mark.parametrize("has_master", [True, False])
+def test_all_stored_lines_can_be_selected(masters, tmp_path, has_master):
+    lines = write_night(tmp_path)
+    text = HEAD + daemon("sleep 1000", "log = {T}/web.log")
+    path = masters.write(text)
+    if has_master:
+        masters.start(text)
+
+    def show(*arguments):
+        result = logs(
+            masters, *arguments, *(() if has_master else ("--instance", str(path))), "web"
+        )
+        assert result.returncode == 0
+        return result.stdout, "web.log.3.gz" in result.stderr
+
+    period = ("--since=2020-01-01T01:59Z", "--until=2020-01-01T02:00Z")
+    assert show(*period) == ("".join(lines[11900:12100]), False)
+    assert show("-n", "5", period[1]) == ("".join(lines[12095:12100]), False)
+    assert show("-n", "30000") == ("".join(lines[-30000:]), False)
+    assert show("--since=2019-01-01") == ("".join(lines), True)
+    response = json.loads(show("-n", "99999", "--json")[0])
+    assert (len(response["lines"]), response["older"]["reason"]) == (len(lines), "compressed")
+
+
+def test_follower_continues_where_the_stored_lines_end(masters, tmp_path):
+    count = len(write_night(tmp_path))
+    counter = "i=0; while :; do echo n$((i += 1)); sleep 0.01; done"
+    masters.start(HEAD + daemon(counter, "log = {T}/web.log\nlog_timestamps = true"))
+    path = tmp_path / "web.log"
+    wait_text(path, "n2$")
+    follower = masters.launch("logs", "-f", "--since=2019-01-01", "web")
+    follower.wait_output(" n2$")
+    latest = int(wait_until(lambda: re.findall(r" n(\d+)\n", path.read_text()))[-1])
+    follower.wait_output(f" n{latest + 2}$")
+    shown = [each.split()[1] for each in follower.lines if each.startswith("20")]
+    assert shown[count : count + latest + 2] == [f"n{n + 1}" for n in range(latest + 2)]
+
+
+def test_without_a_master_no_command_runs_and_lost_output_is_named(masters, tmp_path):
+    text = daemon("true", "log = web.log\nreplicas = 2") + daemon("true", "log = ring", "other")
+    options = "edition = 2\nenv = A=@(exec://touch {T}/ran)\nexec-asap = touch {T}/ran\n"
+    path = str(masters.write(HEAD + options + text))
+    (tmp_path / "web.log").write_text("kept\n")
+    result = logs(masters, "--instance", path)
+    assert (result.returncode, result.stdout.count("kept")) == (0, 1)
+    assert "other: " in result.stderr
+    assert logs(masters, "--instance", path, "other").returncode
+    assert logs(masters, "--instance", path, "unknown").returncode
     assert not (tmp_path / "ran").exists()
+
+
+def test_without_a_master_links_resolve_inside_the_jail(masters, tmp_path):
+    root = tmp_path / "root"
+    inner = root / tmp_path.relative_to("/")
+    inner.mkdir(parents=True)
+    (inner / "file").write_text("inside\n")
+    (tmp_path / "file").write_text("outside\n")
+    (root / "web.log").symlink_to(tmp_path / "file")
+    (inner / "file.1").symlink_to(tmp_path / "file")
+    path = masters.write(f"{HEAD}namespace = {root}\n" + daemon("true", "log = /web.log"))
+    assert logs(masters, "--instance", str(path), "web").stdout == "inside\n"
 
 
 @pytest.mark.parametrize("line", ["env = A=@(-)", "env = A=@(/dev/stdin)", "ini = -"])

@@ -12,8 +12,9 @@ from unittest.mock import Mock
 import pytest
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.log.backups import START_ATTRIBUTE, LogFiles
+from lowsuper.log.backups import LogFiles
 from lowsuper.log.follower import FileFollower, RingFollower
+from lowsuper.log.positions import START_ATTRIBUTE
 from lowsuper.log.streams import RING_HEADER_BYTES
 
 
