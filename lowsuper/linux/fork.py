@@ -15,7 +15,7 @@ lazy from typing import NoReturn
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import native
-from lowsuper.linux.loading.pinning import pin_modules
+from lowsuper.linux.loading.pinning import pin_if_unprotected, pin_modules, release_descriptor
 from lowsuper.linux.loop import format_traceback
 
 CHANNEL_FD = 3
@@ -31,7 +31,10 @@ def fork_worker(work: Callable[[], int], channel_fd: int) -> tuple[int, int]:
     Raises:
         KernelError: the worker could not be started; no process is left behind.
     """
-    pin_modules()  # the worker may change its user
+    if os.geteuid():
+        pin_if_unprotected()
+    else:
+        pin_modules()  # the worker may change its user
     parent = os.getpid()
     try:
         pid = os.fork()
@@ -70,6 +73,7 @@ def _run(work: Callable[[], int], channel_fd: int, parent: int) -> NoReturn:
     status = 1
     try:
         die_with(parent)
+        release_descriptor()
         gc.freeze()  # a collection would touch, and so copy, all of the master's objects
         gc.enable()
         if channel_fd != CHANNEL_FD:
