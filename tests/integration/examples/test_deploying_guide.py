@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 from itertools import takewhile
+from pathlib import Path
 
 import pytest
 
@@ -55,7 +56,7 @@ FAULTS = {
     "hang": "echo 'import signal; signal.pause()' >>app.py",
     "stall": "sed -i 's/start_response(/__import__(\"signal\").pause(); &/' app.py",
     "500": "sed -i 's/200 OK/500 Broken/' app.py",
-    "migration": "echo 'exit 3' >migrate.sh",
+    "migration": "echo 'exit(3)' >migrate.py",
 }
 ALEMBIC = """cd releases/v1 && alembic init migrations >/dev/null &&
 sed -i "s|^sqlalchemy.url.*|sqlalchemy.url = sqlite:///$PWD/../../shop.db|" alembic.ini && cd ../..
@@ -64,6 +65,19 @@ REVISION = """from alembic import op
 revision, down_revision = "r{number}", {previous!r}
 def upgrade():
     op.execute("{statement}")
+"""
+# A login needs its password over TCP. The superuser connects through the socket.
+POSTGRESQL = """install -d -o postgres /run/postgresql &&
+(cd / && runuser -u postgres -- sh -c 'export PGDATA=/run/postgresql/db &&
+    {pg_ctl} init -o "--no-sync --auth-host=scram-sha-256" && {pg_ctl} start -l $PGDATA/log') &&
+export PGUSER=postgres PGDATABASE=postgres && psql -qc "CREATE ROLE shop LOGIN PASSWORD 'first'"
+"""
+DATABASE_APP = """import subprocess
+def wsgi(environ, start_response):
+    query = "SELECT session_user || ' ' || current_user"
+    output = subprocess.check_output(["psql", "-wAth", "127.0.0.1", "-c", query])
+    start_response("200 OK", [])
+    return [output if environ["PATH_INFO"] == "/user" else b"shop v1"]
 """
 DJANGO_SETTINGS = """
 DEBUG = False
@@ -89,12 +103,10 @@ def shell(tmp_path):
 
 
 def start_shop(shell, file, edit):
-    """Follow the guide, with an edited copy of its complete file, up to the first deployment."""
-    steps = [*parse_guide((DOCS / "deploying.rst").read_text(encoding="utf-8"))]
-    *_, write_complete_file = (each for each in steps if "[lowsuper]" in each.command)
+    """Follow the guide, with an edited copy of its file, up to the first deployment."""
+    steps = parse_guide((DOCS / "deploying.rst").read_text(encoding="utf-8"))
     for step in takewhile(lambda each: not each.command.startswith(DEPLOY), steps):
         if "--daemonize2" in step.command:
-            shell.check(write_complete_file)
             file.write_text(edit(file.read_text().replace("min_uptime = 5s", "min_uptime = 1s")))
             assert shell.run(step.command)[0] == 0  # the edit may cause a warning
         else:
@@ -112,9 +124,9 @@ def test_deploying_guide(shell, tmp_path, is_jailed):
         if step.command.startswith(f"{DEPLOY} releases/v2"):
             shell.check(Step("python ../load.py >../responses & load=$!"))
             shell.check(Step("test -s ../responses", retry=True))
-            shell.check(Step("lowsuper diff --release releases/v2", "...releases/v2..."))
+            shell.check(Step("lowsuper diff --release releases/v2", "...migrate, smoke...link..."))
         if step.command.startswith("lowsuper shutdown"):
-            shell.check(Step("lowsuper exec worker -- printenv DB_PASSWORD", "second"))
+            shell.check(Step("grep -c 'report v2' master.log", "..."))
             shell.check(Step("touch finished; wait $load"))
         shell.check(step)
     assert {*(tmp_path / "responses").read_text().splitlines()} == {"during 200"}
@@ -141,7 +153,7 @@ def test_smoke_test_with_the_production_settings_of_django(shell, tmp_path):
 
     assert deploy("good", "HttpResponse('django')")[0] == 0
     for name, response, reason in (
-        ("broken", "1 / 0", "error: 500"),
+        ("broken", "1 / 0", "500 Internal"),
         ("redirecting", "HttpResponseRedirect('/login')", "status 302"),
     ):
         code, output = deploy(name, response)
@@ -151,10 +163,38 @@ def test_smoke_test_with_the_production_settings_of_django(shell, tmp_path):
 
 
 @pytest.mark.slow
+def test_no_request_fails_while_the_database_password_changes(shell, tmp_path):
+    servers = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
+    need(servers, "postgresql")
+    shop, guide = tmp_path / "shop", (DOCS / "deploying.rst").read_text(encoding="utf-8")
+    recipe = guide.partition("A new database password")[2].partition("To end this guide")[0]
+
+    def use_database(text):
+        (shop / "shop.env").write_text("PGUSER=shop\nPGPASSWORD=first\n")
+        (shop / "releases/v1/app.py").write_text(DATABASE_APP)
+        return text
+
+    shell.check(Step(POSTGRESQL.format(pg_ctl=servers[-1]), "..."))
+    start_shop(shell, shop / "shop.ini", use_database)
+    (shop / "load.py").write_text(LOAD)
+    shell.check(Step("python load.py >responses & load=$!"))
+    shell.check(Step("test -s responses", retry=True))
+    for step in parse_guide(recipe.replace(".. test: skip\n", "")):
+        shell.check(step)
+    shell.check(Step(f"{GET}user", "shop2 shop"))
+    shell.check(Step("touch finished; wait $load"))
+    assert {*(shop / "responses").read_text().splitlines()} == {"during 200"}
+
+
+@pytest.mark.slow
 def test_script_with_a_rolling_restart(shell, tmp_path):
-    start_shop(shell, tmp_path / "shop/shop.ini", lambda x: x.replace("release =", "chdir =") + API)
+    def use_chdir(text):
+        return text.replace("release =", "chdir =").replace("before_link = true", "") + API
+
+    start_shop(shell, tmp_path / "shop/shop.ini", use_chdir)
     (tmp_path / "shop/deploy.sh").write_text(ROLLING_SCRIPT)
-    shell.check(Step("sh deploy.sh v2 && cat schema && cp -r releases/v2 releases/v3", "schema v2"))
+    shell.check(Step("sh deploy.sh v2 && grep -q 'schema v2' master.log"))
+    shell.check(Step("cp -r releases/v2 releases/v3"))
     for fault in ("crash", "migration"):
         assert shell.run(f"(cd releases/v3 && {FAULTS[fault]}); sh deploy.sh v3")[0] == 1
         shell.check(Step(f"{GET} http://127.0.0.1:8001/", "shop v2 shop v2", retry=True))
@@ -174,7 +214,7 @@ def test_no_request_fails_with_alembic_and_bad_releases(shell, tmp_path):
         shell.check(Step(ALEMBIC.strip()))
         (shop / "releases/v1/migrate.sh").write_text(re.search(r"alembic current .*", guide)[0])
         add_revision(1, "create table t1 (x)")
-        return re.sub(r"--timeout \d+", "--timeout 10", text)
+        return text.replace("python3 migrate.py", "sh migrate.sh").replace("= 15s", "= 10s")
 
     def copy_release(number, edit):
         old, new = f"releases/v{number - 1}", f"releases/v{number}"
@@ -204,7 +244,7 @@ def test_no_request_fails_with_alembic_and_bad_releases(shell, tmp_path):
 def test_site_comes_up_although_each_oneshot_fails_once_at_boot(shell, tmp_path):
     start_shop(shell, tmp_path / "shop/shop.ini", lambda text: text)
     release = tmp_path / "shop/releases/v1"
-    (release / "migrate.sh").write_text("! mkdir failed-migration")
+    (release / "migrate.py").write_text("import os; assert os.system('mkdir failed-migration')")
     with (release / "app.py").open("a") as app:
         app.write("import os; assert os.system('mkdir failed-import')\n")
     shell.check(Step("lowsuper shutdown --quiet && lowsuper shop.ini --daemonize2 master.log"))
@@ -220,7 +260,7 @@ def test_bad_release_under_load_without_a_smoke_test(shell, tmp_path, fault, rev
     def check_health(text):
         keys = "health = http://127.0.0.1:8000/\nhealth_every = 3s\nstart_timeout = 15s\n"
         text = text.replace("replicas", f"{keys}auto_revert = {reverts}\nreplicas")
-        return re.sub(r"lowsuper run .*(\n .*)*", "true", text)
+        return text.replace("requires = smoke", "requires = migrate")
 
     shop = tmp_path / "shop"
     start_shop(shell, shop / "shop.ini", check_health)

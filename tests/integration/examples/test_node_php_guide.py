@@ -14,7 +14,6 @@ from tests.support.masters import need, needs_root
 pytestmark = [needs_root, pytest.mark.slow]
 
 GUIDE = (DOCS / "node-php.rst").read_text(encoding="utf-8")
-SMOKE = re.search(r"smoke\(\) .*", GUIDE)[0]
 NODE_PART, PHP_PART = GUIDE.split("\nphp-fpm behind nginx\n")
 API = "curl -s http://127.0.0.1:3000/"
 SHOP = "curl -s http://127.0.0.1:8080/"
@@ -35,6 +34,7 @@ echo "shop VERSION\\n";
 # Like Laravel's, the worker finishes its job after SIGTERM. Its queue is always full.
 ARTISAN = """<?php
 function record($text) { file_put_contents("/srv/state/events", "$text VERSION\\n", FILE_APPEND); }
+if ($argv[1] == "migrate") exit(0);
 if ($argv[1] == "schedule:run") exit(record("scheduled"));
 pcntl_async_signals(true);
 pcntl_signal(SIGTERM, fn () => record("signaled"));
@@ -84,12 +84,12 @@ def follow_php_part(shell):
     need(Path("/usr/sbin/nginx").exists(), "nginx")
     shell.check(Step("mount -t tmpfs tmpfs /var/lib/nginx"))
     text = re.sub(r"/usr/sbin/php-fpm\S+", str(installed[-1]), PHP_PART)
-    for step in add_health_checks([*parse_guide(text)], "curl|smoke "):
+    for step in add_health_checks([*parse_guide(text)], "curl|lowsuper apply"):
         shell.check(step)
 
 
 def deploy(name):
-    return f"(smoke releases/{name} && lowsuper apply --quiet --release releases/{name})"
+    return f"lowsuper apply --quiet --release releases/{name}"
 
 
 def wait_event(shell, text, count=1):
@@ -119,24 +119,19 @@ def test_replacement_for_pm2_reload_deploys_a_switched_link(shell):
     follow_node_part(shell)
     row = re.search(r"^reload .*\n(?: .*\n)*", NODE_PART, re.MULTILINE)[0]
     commands = re.findall(r"``(lowsuper .*?)``", row)
-    shell.check(Step("ln -sfn releases/v3 current"))
-    shell.check(Step(f"{commands[0]} --quiet && {API} | grep -v v3", "api ..."))
-    shell.check(Step(f"{commands[-1]} --quiet && {API}", "api v3"))
+    shell.check(Step("ln -sfn releases/v1 current"))
+    shell.check(Step(f"{commands[0]} --quiet && {API}", "api v2"))
+    shell.check(Step(f"{commands[-1]} --quiet && {API}", "api v1"))
 
 
 def test_smoke_test_for_node(shell, srv):
     follow_node_part(shell)
-    for step in parse_guide(PHP_PART):
-        if step.command.endswith((">smoke.ini", SMOKE)):
-            shell.check(step)
-    lines = re.search(r"For Node, write ``(.*?)`` and\s``(.*?)``", PHP_PART).groups()
-    smoke = srv / "api/smoke.ini"
-    smoke.write_text(re.sub("command = php .*", "\n".join(lines), smoke.read_text()))
-    shell.check(Step(f"{deploy('v1')} && {API}", "api v1"))
-    shell.check(Step(f"! {deploy('v3')}", "...HTTP status 500..."))
+    file = srv / "api/lowsuper.ini"
+    file.write_text(f"{file.read_text()}[daemon:smoke]\nstart_timeout = 10s\n")
+    shell.check(Step(f"! {deploy('v3')}", "...500...still names releases/v2..."))
     (srv / "api/releases/v3/server.js").write_text("require('missing-module')")
     shell.check(Step(f"! {deploy('v3')}", "...missing-module..."))
-    shell.check(Step(f"lowsuper diff && lowsuper is-healthy && {API}", "no changes healthy api v1"))
+    shell.check(Step(f"lowsuper diff && lowsuper is-healthy && {API}", "no changes healthy api v2"))
 
 
 def test_php_site(shell, srv):
@@ -146,7 +141,7 @@ def test_php_site(shell, srv):
     wait_event(shell, "scheduled v2")
 
     # A release whose pages work but whose worker fails is undone.
-    (srv / "shop/releases/v1/artisan").write_text("<?php exit(1);")
+    (srv / "shop/releases/v1/artisan").write_text('<?php exit($argv[1] == "migrate" ? 0 : 1);')
     shell.check(Step(f"! {deploy('v1')} && {SHOP}", "...queue... shop v2"))
 
     # A reload refuses a file with an error.
