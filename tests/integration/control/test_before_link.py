@@ -61,3 +61,10 @@ def test_later_apply_cancels_a_release_that_is_not_published(masters, root):
     assert first.wait() == 1
     assert masters.run("apply").returncode == 0
     assert os.readlink(root / "current") == "releases/v1"
+
+
+def test_without_the_key_the_link_moves_first_and_there_is_one_attempt(masters, root):
+    start(masters)
+    result = masters.run("apply", "--release", add_release(root, "v2", f"{RECORD}; exit 3"))
+    assert result.returncode == 1
+    assert (root / "seen").read_text() == "releases/v2\n"
