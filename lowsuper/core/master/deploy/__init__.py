@@ -2,8 +2,8 @@
 
 `plan` decides on a deployment, with `awaited`, `edits`, `retries` and `substitutes`. `apply` begins
 it, `attempts` lets running oneshots finish, and `rollout` replaces the daemons in turn, some with
-`overlap`. `trials` judges each new run, and `recovery`, `releases` and `rejected` deal with one
-that has failed. docs/design.rst follows a failed `apply` step by step.
+`overlap` or `pauses`. `trials` judges each new run, and `recovery`, `releases` and `rejected` deal
+with one that has failed. docs/design.rst follows a failed `apply` step by step.
 
 These are the words of a deployment. The first ten name fields of `core.master.states.Deployment`.
 
