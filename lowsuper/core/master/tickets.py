@@ -6,7 +6,7 @@ from then on, so that a client misses nothing, however late it begins to wait.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.master.pending import find_owner
@@ -191,6 +191,13 @@ class Tickets:
         for key in decided:
             del self._open[key]
         return decided
+
+    def blame(self, key: str, culprits: Mapping[str, str]) -> None:
+        """Let a verdict name the daemon that has failed, and not one that this has stopped."""
+        ticket = self._tickets[key]
+        verdict = ticket.verdict
+        if verdict and verdict.reason in ("trial", "skipped") and verdict.name in culprits:
+            ticket.verdict = Verdict("trial", culprits[verdict.name])
 
     def _list_affected(self, before: MasterState, state: MasterState) -> Iterator[str]:
         """Yield the daemons whose verdict may have changed although their own state has not."""
