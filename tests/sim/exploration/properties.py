@@ -301,7 +301,7 @@ def _check_waiting(step: Step, client: Client) -> None:
         _check_recovered(step)
     else:
         is_hanging = any(each.phase == HANGING for each in processes)
-        if client.verb == "stop" or is_rollback(step, client) or not (is_hanging or step.stopped):
+        if client.verb == "stop" or is_rollback(step, client) or not is_hanging:
             raise Violation(RESULT, f"{client.verb} never returns")
 
 
