@@ -25,7 +25,7 @@ enum lowsuper_log_op {
 	LOWSUPER_LOG_FULL,		/* there are too many streams */
 	LOWSUPER_LOG_NEW_DATA,		/* the ring has new data; `value` is its total */
 	LOWSUPER_LOG_DELETED,		/* the file was deleted; output waits briefly for ADD */
-	LOWSUPER_LOG_RELEASE,		/* close the stream now, because another logger takes it */
+	LOWSUPER_LOG_RELEASE,		/* close the stream now, and leave its FIFO */
 	LOWSUPER_LOG_SUPERSEDED		/* like DELETED, after the rotation of another master */
 };
 

@@ -1,16 +1,22 @@
 /*
- * Keep a master with a low `log_backups` from deleting the backups of another that shares its file.
+ * Keep a master with low rotation settings from deleting the lines of another that shares its file.
  *
- * The highest number is an extended attribute of the file. It passes from file to file until its
- * owner's lines have expired, so a master that is gone needs no cleanup.
+ * The highest value of each is an extended attribute of the file. It passes from file to file until
+ * its owner's lines have expired, so a master that is gone needs no cleanup.
  */
+#include <stddef.h>
 #include <sys/xattr.h>
 
 #include "helper/output/claim.h"
 #include "protocol/constants.h"
-#include "protocol/logger_messages.h"
 
-#define CLAIM_NAME "user.lowsuper.backups"
+#define VALUE_MAX (INT64_MAX / 2)	/* an age is added to the time */
+
+static const char *const attributes[CLAIM_KEYS] = {
+	[CLAIM_BACKUPS] = "user.lowsuper.backups",
+	[CLAIM_SIZE] = "user.lowsuper.size",
+	[CLAIM_AGE] = "user.lowsuper.age",
+};
 
 /* FNV-1a */
 static uint32_t hash_name(const char *name)
@@ -22,36 +28,61 @@ static uint32_t hash_name(const char *name)
 	return hash;
 }
 
-/* Any writer of the file can also change the attribute. */
-static struct claim read_claim(int fd)
+static size_t stored_size(enum claim_key key)
 {
-	struct claim claim;
+	return key == CLAIM_BACKUPS ? offsetof(struct claim, value) : sizeof(struct claim);
+}
 
-	if (fgetxattr(fd, CLAIM_NAME, &claim, sizeof claim) != sizeof claim ||
-	    claim.backups > LOWSUPER_LOG_BACKUPS_MAX)
+/* Any writer of the file can also change the attribute. */
+static struct claim read_claim(int fd, enum claim_key key)
+{
+	const size_t size = stored_size(key);
+	struct claim claim = { 0 };
+
+	if (fgetxattr(fd, attributes[key], &claim, size) != (ssize_t)size)
 		return (struct claim){ 0 };
+	if (claim.backups > LOWSUPER_LOG_BACKUPS_MAX || claim.value < 0 || claim.value > VALUE_MAX)
+		return (struct claim){ 0 };
+	if (key == CLAIM_BACKUPS)
+		claim.value = claim.backups;
 	return claim;
 }
 
-struct claim find_other_claim(int fd, const char *name)
+struct claims find_other_claims(int fd, const char *name)
 {
-	const struct claim claim = read_claim(fd);
+	struct claims others = { 0 };
 
-	return claim.owner == hash_name(name) ? (struct claim){ 0 } : claim;
+	for (enum claim_key key = 0; key < CLAIM_KEYS; key++) {
+		const struct claim claim = read_claim(fd, key);
+
+		if (claim.owner != hash_name(name))
+			others.by_key[key] = claim;
+	}
+	return others;
 }
 
-void claim_backups(int fd, const char *name, uint32_t backups)
+void claim_file(int fd, const char *name, const struct lowsuper_log_msg *config)
 {
-	const struct claim own = { hash_name(name), (uint16_t)backups, (uint16_t)backups };
+	const int64_t values[] = { config->backups, (int64_t)config->max_bytes, config->max_age_ns };
+	const uint16_t backups = (uint16_t)config->backups;
 
-	if (backups >= find_other_claim(fd, name).backups)
-		fsetxattr(fd, CLAIM_NAME, &own, sizeof own, 0);
+	for (enum claim_key key = 0; key < CLAIM_KEYS; key++) {
+		const struct claim own = { hash_name(name), backups, backups, values[key] };
+		const struct claim old = read_claim(fd, key);
+
+		if (old.owner == own.owner || (own.value && own.value >= old.value))
+			fsetxattr(fd, attributes[key], &own, stored_size(key), 0);
+	}
 }
 
-void pass_claim(int fd, struct claim claim)
+void pass_claims(int fd, const struct claims *claims)
 {
-	if (claim.rotations <= 1 || claim.backups <= read_claim(fd).backups)
-		return;
-	claim.rotations--;
-	fsetxattr(fd, CLAIM_NAME, &claim, sizeof claim, 0);
+	for (enum claim_key key = 0; key < CLAIM_KEYS; key++) {
+		struct claim claim = claims->by_key[key];
+
+		if (claim.rotations <= 1 || claim.value <= read_claim(fd, key).value)
+			continue;
+		claim.rotations--;
+		fsetxattr(fd, attributes[key], &claim, stored_size(key), 0);
+	}
 }

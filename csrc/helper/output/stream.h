@@ -31,6 +31,7 @@ struct stream {
 	enum due due;			/* action to take at the next line boundary */
 	uint64_t size, limit;		/* current file size, and size that triggers rotation */
 	int64_t created_ns;		/* creation time of the file, CLOCK_REALTIME */
+	int64_t extra_age_ns;		/* by which another master's age limit is higher */
 	struct lowsuper_ring *ring;
 	int is_followed;
 };
@@ -48,6 +49,9 @@ struct logger {
 
 /* Return CLOCK_REALTIME in nanoseconds. */
 int64_t stream_now(void);
+
+/* Return the time at which the file is rotated because of its age, or 0. */
+int64_t stream_expiry(const struct stream *stream);
 
 /* Send a message to the master, if connected. The message is dropped if the socket is full. */
 void stream_notify(const struct logger *logger, int op, const struct stream *stream, int err,

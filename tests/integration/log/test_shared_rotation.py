@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import time
 
 import pytest
 
@@ -115,6 +116,28 @@ def test_backups_of_another_master_stay_until_its_lines_expire(masters, tmp_path
         wait_text(log, f"^{number}x")
         counts.append(len(list(tmp_path.glob("log.*"))))
     assert counts == ([1, 1, 1, 1] if is_same_master else [1, 2, 3, 1])
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize(
+    ("high", "low"),
+    [("log_maxsize = 12k", "log_maxsize = 4k"), ("log_max_age = 1h", "log_max_age = 1s")],
+)
+def test_higher_limit_of_another_master_applies(masters, tmp_path, high, low):
+    log = tmp_path / "log"
+    create_with_attributes(log)
+    text = HEAD + echo("first", f"log = {{T}}/log\n{high}\npre_start = echo early")
+    first = masters.launch(str(masters.write(text, "other.ini")))
+    wait_text(log, "early")
+    first.stop()
+    masters.start(HEAD + echo("web", f"log = {{T}}/log\n{low}"))
+    say(masters, "web", FULL)
+    time.sleep(1 if "age" in low else 0)  # the lower age limit passes
+    say(masters, "web", f"{FULL}late\n")
+    assert wait_text(log, "late").string.startswith("early")
+    if "size" in low:
+        say(masters, "web", 2 * FULL)
+        wait_text(tmp_path / "log.1", "early")
 
 
 QUIET = "[daemon:quiet]\ncommand = sh -c 'echo up; exec cat <>{T}/say'\n"
