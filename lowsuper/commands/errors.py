@@ -53,6 +53,8 @@ def explain_unknown(arg: str) -> str:
         return ""
     if arg == "scale":
         return "scale: no such subcommand or file; set replicas = N, then run lowsuper apply"
+    if arg == "rollback":
+        return "rollback: no such subcommand or file; run lowsuper apply --release OLD_DIRECTORY"
     nearest = FOREIGN_SUBCOMMANDS.get(arg.lower()) or nearest_name(
         arg, (*SUBCOMMANDS, *LOCAL_SUBCOMMANDS)
     )

@@ -58,7 +58,9 @@ def main(args: Sequence[str]) -> int:
     separator = ""
     for word in args:
         text = "\n".join(describe(word)) or describe_guide(word)
-        if text:
+        if answer := help_terms.ANSWERS.get(word.lower()):
+            text = answer + (text or _list_translations(word))
+        elif text:
             text = _list_other_meanings(word) + text
         else:
             status = FAILED  # even with related settings, because scripts test names this way
@@ -139,6 +141,11 @@ def _list_related(word: str) -> str:
         "For a whole entry, run lowsuper help NAME.",
     ]
     return "\n".join(lines) + "\n"
+
+
+def _list_translations(word: str) -> str:
+    """Like `_list_related`, but "" if entries merely mention the word."""
+    return _list_related(word) if help_terms.find_names(word) else ""
 
 
 def _load_searchable() -> list[HelpEntry]:

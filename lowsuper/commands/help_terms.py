@@ -182,6 +182,33 @@ GUIDES = {
 }
 """The words for each guide, which is given with the beginning of a sentence."""
 
+_POSTGRES = """\
+For a server that outlives the master, run: lowsuper example postgresql
+For a development database, run: lowsuper help workstation
+For a database in tests, run: lowsuper help pytest
+"""
+ANSWERS = {
+    "rollback": """\
+To return to an earlier release, run: lowsuper apply --release DIRECTORY
+Without a release link, restore the earlier file, and run: lowsuper apply
+For the guide, run: lowsuper help deploying
+""",
+    "postgres": _POSTGRES,
+    "postgresql": _POSTGRES,
+    "celery": """\
+For a worker, run: lowsuper example celery
+For a worker with Flower, run: lowsuper example celery-flower
+To deploy a worker with its application, run: lowsuper help deploying
+""",
+    "django": """\
+For gunicorn behind nginx, run: lowsuper example gunicorn
+To deploy with migrations, run: lowsuper help deploying
+For development, run: lowsuper help workstation
+The guide below is about tests.
+""",
+}
+"""The topics whose answer is in several places, or is no setting."""
+
 
 def find_names(word: str) -> list[str]:
     """Return the settings, and the subcommands as "lowsuper NAME", that a word may mean."""

@@ -248,6 +248,15 @@ def test_exact_name_begins_with_its_everyday_meaning_and_still_succeeds(capfd, w
     assert text.endswith("\n".join(entry.describe(word)))
 
 
+@pytest.mark.parametrize("topic", help_terms.ANSWERS)
+def test_answer_names_examples_and_guides_that_exist(capfd, topic):
+    status, text, _ = run_cli(capfd, "help", topic)
+    assert status == 0
+    commands = re.findall(r"run: lowsuper (help|example) (\S+)", text)
+    assert commands
+    assert not any(run_cli(capfd, *each)[0] for each in commands)
+
+
 def test_words_of_other_supervisors_lead_to_something_that_exists():
     assert help_terms.SETTINGS.keys() <= {name for x in entry.load_entries() for name in x.names}
     assert help_terms.COMMANDS.keys() <= {x.names[0] for x in entry.load_entries("commands")}
