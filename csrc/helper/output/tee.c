@@ -146,6 +146,27 @@ static int has_staged(void)
 	return self.outputs[0].staged->total || self.outputs[1].staged->total;
 }
 
+/* Tell the master of a blockage that lasts. Returns whether one is still too young for that. */
+static int report_blockages(int64_t now)
+{
+	int is_pending = 0;
+
+	for (int i = 0; i < 2; i++) {
+		struct output *output = &self.outputs[i];
+		const int64_t since = output->blockage->since;
+
+		if (!since || since == output->reported_since)
+			continue;
+		if (now - since < STALLED_MS * (int64_t)1000000) {
+			is_pending = 1;
+		} else {
+			notify_master(LOWSUPER_TEE_BLOCKED, i, 0);
+			output->reported_since = since;
+		}
+	}
+	return is_pending;
+}
+
 void tee_run(struct task *task)
 {
 	struct epoll_event events[EVENTS];
@@ -175,6 +196,8 @@ void tee_run(struct task *task)
 				read_source((int)(tag / 2), (int)(tag % 2), now);
 		}
 		delay = send_all(now);
+		if (report_blockages(now) && delay < 0)
+			delay = STALLED_MS;
 		if (self.sync_pending && (!count || !self.rounds--))
 			finish_sync();
 		if (self.control_fd >= 0 || !has_staged()) {

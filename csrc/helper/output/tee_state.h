@@ -29,6 +29,7 @@ struct output {
 	int is_labelled;		/* has line labels and is not a terminal */
 	struct winsize size;		/* window size of the terminal */
 	int is_blocked;			/* waiting for EPOLLOUT */
+	int64_t reported_since;		/* the last blockage of which the master was told */
 	int may_block;			/* it could not be reopened with O_NONBLOCK */
 	int next;			/* index in `active` of the source to serve first */
 	int partial_slot;		/* slot whose labelled line is unterminated, or 0 */

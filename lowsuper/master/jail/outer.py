@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from lowsuper.jail.channel import receive, send
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
+lazy from lowsuper.core.report.evidence import Fault
 lazy from lowsuper.jail.channel import InnerChannel
 lazy from lowsuper.process.plan import SpawnPlan
 
@@ -23,6 +24,11 @@ class OuterProcess:
         self._log_line = log_line
         self._pid = os.getpid()
         self._has_warned = False
+
+    @property
+    def loss(self) -> Fault | None:
+        """Why the outer process is dropping the jail's output, as it has last reported."""
+        return self._channel.loss
 
     def has_same_files(self) -> bool:
         """Like the function in `master.file_versions`."""
