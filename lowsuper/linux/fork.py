@@ -15,7 +15,7 @@ lazy from typing import NoReturn
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import native
-from lowsuper.linux.loading.pinning import pin_if_unprotected, pin_modules, release_descriptor
+from lowsuper.linux.loading.pinning import can_postpone, pin_modules, release_descriptor
 from lowsuper.linux.loop import format_traceback
 
 CHANNEL_FD = 3
@@ -31,10 +31,8 @@ def fork_worker(work: Callable[[], int], channel_fd: int) -> tuple[int, int]:
     Raises:
         KernelError: the worker could not be started; no process is left behind.
     """
-    if os.geteuid():
-        pin_if_unprotected()
-    else:
-        pin_modules()  # the worker may change its user
+    if not (os.geteuid() and can_postpone()):
+        pin_modules()  # root's worker may change its user
     parent = os.getpid()
     try:
         pid = os.fork()
