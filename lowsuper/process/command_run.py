@@ -142,7 +142,11 @@ class CommandRun:
         )
         self._context.children.watch(child.pid, self._run.on_exit)
         if deadline:
-            loop.set_timer(self._timer, deadline, self._on_deadline)
+            self.set_deadline(deadline)
+
+    def set_deadline(self, deadline: Ns) -> None:
+        """Set or move the time at which the running command is killed."""
+        self._context.loop.set_timer(self._timer, deadline, self._on_deadline)
 
     def fence(self, until: Ns) -> bool:
         """Move the fence of a command under a shim; see `DaemonRun.fence`."""

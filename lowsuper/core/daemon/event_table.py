@@ -21,7 +21,7 @@ from lowsuper.core.daemon.states import (
 )
 from lowsuper.core.daemon.transitions import is_smart
 lazy from lowsuper.core.base.units import Ns
-lazy from lowsuper.core.daemon import kept, kill_request, lifecycle, smart
+lazy from lowsuper.core.daemon import kept, kill_request, lifecycle, policy, smart
 lazy from lowsuper.core.daemon.states import State
 lazy from lowsuper.core.daemon.transitions import Result
 lazy from lowsuper.core.events import DaemonEvent
@@ -46,7 +46,7 @@ STATES_BY_EVENT: dict[type[DaemonEvent], tuple[type[State], ...]] = {
     events.Ready: (Up,),
     events.NotReady: (Up,),
     events.HealthCheckResult: (Up,),
-    events.PolicyChanged: (AwaitingPidfile, Up),
+    events.PolicyChanged: (Starting, AwaitingPidfile, Up, Stopping, Backoff),
     events.CheckHealth: (Up,),
     events.WatchdogMissed: (Up,),
     events.TimerExpired: (Starting, AwaitingPidfile, Up, Stopping, Backoff),
@@ -80,6 +80,8 @@ def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
         or getattr(event, "run", state.run) != state.run
     ):
         return state, ()
+    if type(event) is events.PolicyChanged:
+        return policy.step(spec, state, event.before, now)
     if _is_kill_request(state, event):
         return kill_request.step(spec, state, event, now, _dispatch)
     if spec.keep_children:

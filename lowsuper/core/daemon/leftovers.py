@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from lowsuper.core.daemon.states import UNREADY, Up
 from lowsuper.core.daemon.transitions import handle_exit, stop_run
-from lowsuper.core.events import Exited, KillDomainEmpty, Log, PolicyChanged, SetTimer, TimerExpired
+from lowsuper.core.events import Exited, KillDomainEmpty, Log, SetTimer, TimerExpired
 from lowsuper.core.report.log_events import DaemonInBackground, StartTimedOut
 from lowsuper.core.spec.model import has_succeeded, is_scheduled
 lazy from lowsuper.core.base.units import Ns
@@ -67,7 +67,5 @@ def step(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result | N
             stopping, actions = stop_run(spec, state, "left behind", UNREADY, now)
             # A retry would repeat the work of a command that has succeeded.
             return stopping.replace(is_hopeless=True), (Log(log_event), *actions)
-        case PolicyChanged():
-            return state, ()  # the limit has been set
         case _:
             return None

@@ -10,7 +10,6 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import (
     FindRunning,
     LookupFailed,
-    PolicyChanged,
     ProcessFound,
     ProcessNotFound,
     Ready,
@@ -44,7 +43,7 @@ def step_stale(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Resu
     match event:
         case TimerExpired() if now < event.extended_until:
             return None
-        case TimerExpired() | PolicyChanged():
+        case TimerExpired():
             return state, (FindRunning(state.run),)
         case ProcessFound() if event.pid == state.pid and (is_over or not event.is_stale):
             return running.step(spec, state, Ready(state.run), now)

@@ -72,6 +72,7 @@ EVENTS = (
     events.NotReady(RUN, "nobody listens"),
     events.HealthCheckResult(RUN, "nobody listens"),
     events.PolicyChanged(),
+    events.PolicyChanged(PLAIN.replace(stop_timeout=2 * SECOND, backoff=(NOW, NOW))),
     events.CheckHealth(0),
     events.WatchdogMissed(RUN, SECOND),
     events.TimerExpired(RUN),
