@@ -234,6 +234,8 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
             more = "image=oci-archive:/a.tar"
         if name in ("network", "publish"):
             more = "network=1"
+        if name == "before_link":
+            more = "type=oneshot,release=/current"
         if name == "idle_stop":
             more = "listen=127.0.0.1:80,start=on-demand"
         first = f"attach-daemon2 = cmd=x,name=x,{more},{name}={value}\n"
