@@ -11,7 +11,7 @@ from binascii import a2b_base64
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import chain
+from itertools import batched, chain
 from time import monotonic, sleep
 from warnings import warn
 
@@ -64,17 +64,21 @@ def describe_gap(label: str, gap: Gap) -> str:
     return f"{text}; {advice}" if advice else text
 
 
-def read_blocks(
-    master: Client, log: Fields, part: str, offsets: Sequence[int], size: int
-) -> list[bytes]:
-    """Be a `Reader` of the log that the request fields `log` select."""
-    blocks: list[bytes] = []
-    count = max(1, CHUNK_SIZE // max(1, size))
-    for first in range(0, len(offsets), count):
-        batch = [*offsets[first : first + count]]
-        response = master.request("logs", **log, part=part, offsets=batch, length=size)
-        blocks += map(a2b_base64, response["blocks"])
-    return blocks
+class MasterReader:
+    """A `Reader` that asks the master."""
+
+    def __init__(self, master: Client, log: Fields) -> None:
+        """`log` has the fields of a request that select the log."""
+        self._request = partial(master.request, "logs", **log)
+
+    def __call__(self, part: str, offsets: Sequence[int], size: int) -> list[bytes]:
+        """Return the bytes at each offset."""
+        blocks: list[bytes] = []
+        for batch in batched(offsets, max(1, CHUNK_SIZE // size), strict=False):
+            blocks += map(
+                a2b_base64, self._request(part=part, offsets=batch, length=size)["blocks"]
+            )
+        return blocks
 
 
 def prepare_search(
@@ -152,7 +156,7 @@ def read_lines(
     limit = MAX_LINES if count is None else min(count, MAX_LINES)
     response = master.request("logs", **log, parts=True, lines=limit)
     if "parts" in response:
-        search, gaps = prepare_search(response, partial(read_blocks, master, log), start=start)
+        search, gaps = prepare_search(response, MasterReader(master, log), start=start)
         chunks = join_lines(search.select(count=count))
         lines = [line for chunk in chunks for line in decode(chunk)]
         gaps = [{"reason": "lost"}] if search.has_lost else gaps
@@ -233,7 +237,7 @@ class _NewLines:
         return not any(each.run for each in self._master.status(self._log["name"]).values())
 
     def _read_parts(self, listing: Fields) -> Iterator[str]:
-        read = partial(read_blocks, self._master, self._log)
+        read = MasterReader(self._master, self._log)
         search, gaps = prepare_search(listing, read, start=self._position)
         newest = Part(*listing["parts"][-1])
         self._position = newest.id, newest.end

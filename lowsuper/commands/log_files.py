@@ -86,7 +86,7 @@ class ConfiguredLogs:
         if remark:
             self._remarks.setdefault(remark, []).append(name)
         listing = {"schema": SCHEMA, "ok": True, "name": name, "file": path}
-        return None if files is None else ({**listing, "parts": parts, "gaps": gaps}, files.read)
+        return None if files is None else ({**listing, "parts": parts, "gaps": gaps}, files.read_on)
 
     def describe(self) -> list[str]:
         """Say what has become of the output that `list_parts` did not find in its own file."""

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import chain
 
 from lowsuper.client import ClientError
-from lowsuper.client.output import prepare_search, read_blocks
+from lowsuper.client.output import MasterReader, prepare_search
 from lowsuper.commands.subcommands import UsageError
 from lowsuper.core.base.output_text import latest_stamp, split_lines
 from lowsuper.core.base.units import parse_duration
@@ -22,6 +22,7 @@ lazy from lowsuper.log.search import LogSearch, Reader
 lazy from lowsuper.log.stored import Gap, StoredFiles, open_regular
 
 MIN_CHUNK_SIZE = 16 << 10
+LOCAL_CHUNK_SIZE = 128 << 10  # malloc(3) would give a larger one new pages each time
 MERGED_BYTES = 8 << 20  # of all logs together, as long as each gets the minimum
 _DAYS_AGO = frozendict(today=0, yesterday=1)
 
@@ -123,7 +124,8 @@ def find_history(
     listing: Fields, read: Reader, period: tuple[str, str], count: int | None, log_count: int
 ) -> History:
     """Begin to search a response with `parts` up to any `position`, as one of several logs."""
-    chunk_size = min(max(MIN_CHUNK_SIZE, MERGED_BYTES // log_count), CHUNK_SIZE)
+    limit = CHUNK_SIZE if isinstance(read, MasterReader) else LOCAL_CHUNK_SIZE
+    chunk_size = min(max(MIN_CHUNK_SIZE, MERGED_BYTES // log_count), limit)
     end = listing.get("position")
     search, gaps = prepare_search(listing, read, end=end, chunk_size=chunk_size)
     history = History(search, gaps, Period(*period), count)
@@ -145,14 +147,14 @@ class LogAccess:
 
     def find_reader(self, log: Fields, listing: Fields) -> Reader:
         """Return a reader for the response with `parts` to the request fields `log`."""
-        through_master = partial(read_blocks, self._master, log)
+        through_master = MasterReader(self._master, log)
         files = self._find_files(listing)
         if files is None:
             return through_master
 
         def read(part: str, offsets: Sequence[int], size: int) -> list[bytes]:
             with suppress(OSError):
-                if any(blocks := files.read(part, offsets, size)):
+                if any(blocks := files.read_on(part, offsets, size)):
                     return blocks
             return through_master(part, offsets, size)
 

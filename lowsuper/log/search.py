@@ -16,11 +16,12 @@ from typing import NamedTuple
 from lowsuper.core.base.output_text import latest_stamp, skip_gap, split_lines
 
 CHUNK_SIZE = 1 << 20
+PIECE_SIZE = 64 << 10  # is filtered as a whole, unless it has a limit of the period
 SAMPLE_SIZE = 1024
 MIN_SPAN = 512 << 10
 MAX_SPANS = 4096
 SMALL_LOG = 64 << 20  # is examined line by line
-RECENT_BYTES = 8 << 20  # likewise, at the end of a larger one
+RECENT_BYTES = 2 << 20  # likewise, at the end of a larger one
 MAX_LINE_SIZE = 16 << 20  # a longer line is split, to limit the memory
 _STAMP = re.compile(rb"\n(\d\d\d\d-\d\d-\d\dT\d\d:\d\d:\d\d\.\d\d\dZ) ")
 
@@ -80,7 +81,7 @@ class LogSearch:
         """Yield the last `count` lines of a period, in chunks that need not end with a line."""
         spans = self._divide() if period == ALWAYS else self._find_spans(period)
         surplus = 0
-        if count is not None and count <= self.size:
+        if count is not None:
             spans, surplus = self._keep_last(spans, period, count)
         for span in spans:
             for chunk in self._read_span(span, period):
@@ -102,7 +103,9 @@ class LogSearch:
         first = len(spans)
         while first and found <= count:
             first -= 1
-            found += sum(each.count(b"\n") for each in self._read_span(spans[first], period))
+            if found + spans[first].end < count:
+                return spans, 0  # not even empty lines could make up the count
+            found += sum(map(_count_newlines, self._read_span(spans[first], period)))
         self.counted = found
         return spans[first:], max(0, found - count)
 
@@ -158,7 +161,8 @@ class LogSearch:
     def _filter(self, chunks: Iterable[bytes], period: Period) -> Iterator[bytes]:
         """Yield the lines of a period. A line without a timestamp has that of the one before."""
         stamp = ""
-        for chunk in join_lines(chunks):
+        pieces = (x[n : n + PIECE_SIZE] for x in chunks for n in range(0, len(x), PIECE_SIZE))
+        for chunk in join_lines(pieces):
             found = _STAMP.findall(b"\n" + chunk)
             stamp = stamp or latest_stamp(chunk[:SAMPLE_SIZE].partition(b"\n")[0].decode("latin-1"))
             first = min(stamp, min(found, default=b"~").decode())
@@ -186,14 +190,18 @@ class LogSearch:
         return "".join(lines).encode("utf-8", "surrogateescape"), stamp
 
 
+def _count_newlines(data: bytes) -> int:
+    return len(data) - len(data.replace(b"\n", b""))  # several times faster than `count`
+
+
 def join_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the same bytes in chunks that end with a line."""
-    rest = b""
+    rest = bytearray()
     for chunk in chunks:
-        data = rest + chunk
-        end = len(data) if len(data) > MAX_LINE_SIZE else data.rfind(b"\n") + 1
-        rest = data[end:]
+        end = len(chunk) if len(rest) > MAX_LINE_SIZE else chunk.rfind(b"\n") + 1
         if end:
-            yield data[:end]
+            yield bytes(rest) + chunk[:end]
+            rest.clear()
+        rest += chunk[end:]
     if rest:
-        yield rest
+        yield bytes(rest)
