@@ -31,6 +31,14 @@ def test_pipe_is_told_of_omitted_lines(masters, tmp_path):
         assert len(logs(masters, "more", stderr=full).stdout.split()) == 10
 
 
+def test_lines_that_a_rotation_has_deleted_are_reported(masters, tmp_path):
+    keys = "log = {T}/log\nlog_maxsize = 4k\nlog_backups = 1"
+    masters.start(HEAD + daemon("seq -f %%0300g 200; exec sleep 1000", keys))
+    wait_text(tmp_path / "log", "0200$")
+    notices = [bool(logs(masters, "-n", count, "web").stderr) for count in ("2", "100", "200")]
+    assert notices == [False, True, True]
+
+
 def write_night(directory):
     """Write a log of 36000 lines, a hundred per minute, as logrotate(8) would leave it."""
     minutes = [f"2020-01-01T{n // 60:02}:{n % 60:02}:00.000Z" for n in range(360)]
