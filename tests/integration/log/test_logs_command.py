@@ -33,8 +33,8 @@ def test_pipe_is_told_of_omitted_lines(masters, tmp_path):
 
 def test_lines_that_a_rotation_has_deleted_are_reported(masters, tmp_path):
     keys = "log = {T}/log\nlog_maxsize = 4k\nlog_backups = 1"
-    masters.start(HEAD + daemon("seq -f %%0300g 200; exec sleep 1000", keys))
-    wait_text(tmp_path / "log", "0200$")
+    masters.start(HEAD + daemon("seq 9000 | xargs -n 45; exec sleep 1000", keys))
+    wait_text(tmp_path / "log", "9000$")
     notices = [bool(logs(masters, "-n", count, "web").stderr) for count in ("2", "100", "200")]
     assert notices == [False, True, True]
 
