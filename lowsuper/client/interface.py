@@ -45,3 +45,13 @@ class MasterClient(AbstractContextManager["MasterClient"], Protocol):
 
     def request_wait(self, fields: Fields, tell: ProgressCallback | None) -> Fields:
         """Send a `wait` request, and report the pending daemons every second."""
+
+
+class OutputClient(Protocol):
+    """The part of `client.master.Client` that reads a daemon's output."""
+
+    def status(self, names: Sequence[str] = ()) -> dict[str, Daemon]:
+        """Return the status of the daemons, keyed by name."""
+
+    def request(self, do: str, **fields: Any) -> Fields:  # noqa: ANN401  # any JSON value
+        """Send a request and return the response."""

@@ -26,7 +26,7 @@ from lowsuper.core.base.output_text import (
 )
 from lowsuper.log.search import CHUNK_SIZE, LogSearch, Part, join_lines
 lazy from lowsuper.client.daemon import Fields
-lazy from lowsuper.client.master import Client
+lazy from lowsuper.client.interface import OutputClient
 lazy from lowsuper.log.positions import Position
 lazy from lowsuper.log.search import Reader
 lazy from lowsuper.log.stored import Gap
@@ -67,7 +67,7 @@ def describe_gap(label: str, gap: Gap) -> str:
 class MasterReader:
     """A `Reader` that asks the master."""
 
-    def __init__(self, master: Client, log: Fields) -> None:
+    def __init__(self, master: OutputClient, log: Fields) -> None:
         """`log` has the fields of a request that select the log."""
         self._request = partial(master.request, "logs", **log)
 
@@ -134,14 +134,14 @@ def _copy_ring(listing: Fields, part: Part, read: Reader) -> bytes:
     return b"".join(reversed(blocks))
 
 
-def read_recent(master: Client, name: str, count: int) -> list[str]:
+def read_recent(master: OutputClient, name: str, count: int) -> list[str]:
     """Return a few last lines for a report, quickly and without a warning."""
     lines: list[str] = master.request("logs", name=name, lines=count)["lines"]
     return lines
 
 
 def read_lines(
-    master: Client,
+    master: OutputClient,
     name: str,
     count: int | None,
     *,
@@ -171,7 +171,7 @@ def read_lines(
 
 
 def await_line(
-    master: Client,
+    master: OutputClient,
     name: str,
     pattern: str | re.Pattern[str],
     timeout: float | None,
@@ -193,7 +193,7 @@ def await_line(
             break
         sleep(POLL_INTERVAL)
     text = f"{name}: no line matches {expression.pattern!r} after {timeout:g} s"
-    state = "; ".join(each.words for each in master.status(name).values())
+    state = "; ".join(each.words for each in master.status([name]).values())
     notices = dict.fromkeys(describe_gap(name, each) for each in output.gaps)
     heading = "its last lines are:" if output.last_lines else "there is no output"
     report = [f"{text} ({state}); {heading}", *bound([*output.last_lines]), *notices]
@@ -204,7 +204,7 @@ class _NewLines:
     """Polls a log. Unlike a stream, that outlasts a re-exec, and needs no worker while idle."""
 
     def __init__(
-        self, master: Client, log: Fields, start: Position | None, decode: Decoder
+        self, master: OutputClient, log: Fields, start: Position | None, decode: Decoder
     ) -> None:
         self._decode = decode
         self._master = master
@@ -234,7 +234,7 @@ class _NewLines:
 
     def _awaits_start(self) -> bool:
         """Return whether a daemon may get its buffer later."""
-        return not any(each.run for each in self._master.status(self._log["name"]).values())
+        return not any(each.run for each in self._master.status([self._log["name"]]).values())
 
     def _read_parts(self, listing: Fields) -> Iterator[str]:
         read = MasterReader(self._master, self._log)

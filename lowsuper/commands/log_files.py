@@ -12,7 +12,6 @@ from functools import partial
 from glob import glob
 
 from lowsuper.check.file_tree import UNKNOWN, FileTree
-from lowsuper.client import UnknownNameError
 from lowsuper.client.discovery import INSTANCE_VARIABLE
 from lowsuper.config.read.files import load_config
 from lowsuper.control.discovery import SOCKET_VARIABLE, find_project_file
@@ -144,7 +143,7 @@ def _select(spec: MasterSpec, words: tuple[str, ...]) -> dict[str, DaemonSpec]:
     except StopIteration as stop:
         return {name: specs[name] for name in stop.value}
     except RequestError as error:
-        raise UnknownNameError(error.code, error.message) from None
+        raise LowsuperError(error.message) from None
 
 
 def _model_jail(spec: MasterSpec, jail: JailSpec) -> FileTree:
