@@ -14,30 +14,32 @@ from lowsuper.log.stored import StoredRing
 from lowsuper.log.streams import STDERR_SUFFIX
 lazy from lowsuper.control.protocol import ControlRequest
 lazy from lowsuper.core.spec.model import DaemonSpec
-lazy from lowsuper.master.handlers.follow import OutputSource
+lazy from lowsuper.log.stored import Gap, StoredFiles
 
 
-def read_part(master: OutputSource, spec: DaemonSpec, request: ControlRequest) -> bytes:
+def read_part(stored: StoredFiles | StoredRing, request: ControlRequest) -> bytes:
     """Return the response to a `logs` request with `part`, or raise LowsuperError."""
-    blocks = master.find_stored(spec).read(request.part, request.offsets, request.length)
+    blocks = stored.read(request.part, request.offsets, request.length)
     # JSON needs no escapes in Base64, and its encoder would be slow to find that out.
     strings = b",".join(b'"%b"' % b2a_base64(each, newline=False) for each in blocks)
     return b'{"schema":1,"ok":true,"blocks":[%b]}\n' % strings
 
 
-def list_parts(master: OutputSource, spec: DaemonSpec, master_file: str) -> dict[str, object]:
-    """Return the fields of the response to a request with `parts`, or raise LowsuperError."""
+def list_parts(
+    stored: StoredFiles | StoredRing, spec: DaemonSpec, older: Gap, master_file: str
+) -> dict[str, object]:
+    """Return the fields of the response to a request with `parts`, or raise LowsuperError.
+
+    `older` is what a ring buffer lacks, and `master_file` the file that may have it.
+    """
     fields: dict[str, object] = {"name": spec.name.removesuffix(STDERR_SUFFIX)}
-    stored = master.find_stored(spec)
-    if isinstance(stored, StoredRing):
-        master.wait_for_ring(spec)
     parts, gaps = stored.list_parts()
     if isinstance(stored, StoredRing):
         # A busy daemon would overwrite a small buffer before the next request.
         start = max(parts[0].start, parts[0].end - MAX_READ_BYTES)
         (recent,) = stored.read(parts[0].id, [start], parts[0].end - start)
         fields["recent"] = b2a_base64(recent, newline=False).decode()
-        if older := master.describe_older(spec):
+        if older:
             gaps.append({**older, "file": master_file} if master_file else older)
         if master_file:
             fields["master_file"] = master_file
