@@ -1,7 +1,8 @@
 """The processes that a graceful reload leaves running.
 
 An old instance keeps serving in place of a broken release. A oneshot, such as a migration, may
-finish together with the daemons that it depends on; their restart is postponed until then.
+finish together with the daemons that it depends on; their restart is postponed until then. So may
+a run of a removed job.
 SIGHUP also spares the daemons that a failed deployment has held back.
 """
 
@@ -9,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from lowsuper.core.daemon import AwaitingPidfile, Starting, Up
+from lowsuper.core.daemon import AwaitingPidfile, Up
 from lowsuper.core.daemon.transitions import ONE_TIME_READINESS
-from lowsuper.core.master.conditions import is_going_down, is_inactive, is_start_pending
+from lowsuper.core.master.conditions import is_going_down, is_inactive
 from lowsuper.core.master.pending import (
     find_predecessors,
     find_serving_old_instances,
@@ -22,38 +23,80 @@ from lowsuper.core.master.states import NONE, RELOAD, START
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled, outlives_master, starts_with_master
 lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.events import ConfigReloaded
 lazy from lowsuper.core.master import dependencies, stop_order
-lazy from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
+lazy from lowsuper.core.master.deploy import attempts
+lazy from lowsuper.core.master.states import Daemons, MasterState, NameSet, Result
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
-def choose(spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemons) -> MasterState:
-    """Set `survivors` and `postponed` for a reload that affects the `changed` daemons."""
+def choose(
+    spec: MasterSpec, state: MasterState, event: ConfigReloaded, daemons: Daemons
+) -> MasterState:
+    """Set `survivors` and `postponed` for a reload, and the attempts among them."""
     if state.reload.forced:
-        return state.with_reload(survivors=NONE, postponed=NONE)
-    excluded = state.order.stopping | state.order.stop_queue | find_predecessors(state)
+        return state.with_reload(survivors=NONE, postponed=NONE).with_order(attempts=())
+    configured = index_of(spec).by_name
     enabled = {each.name: each for each in select_enabled(state, spec.daemons)}
-    changes = frozenset(changed)
+    ending = state.order.stopping | state.order.stop_queue
+    excluded = ending | find_predecessors(state)
+    changes = frozenset(event.changed)
     running = _find_running_oneshots(spec, enabled.keys() - excluded, daemons)
     outdated = {
         n for n in running if not changes.isdisjoint(dependencies.with_dependencies(spec, (n,)))
     }
-    needed = _find_needed(spec, running - outdated, enabled, daemons) - excluded
+    unlimited = {each.name for each in event.attempts if not each.deadline}
+    removed = frozenset(daemons.keys() - configured.keys())
+    lingering = removed - ending - _find_awaited(spec, state, event)
+    removed_jobs = unlimited & lingering
+    needs = _with_needs(spec, state, (running - outdated) | removed_jobs, daemons)
+    plain = {name for name, each in enabled.items() if not outlives_master(each)}
+    needed = _select_running(needs & ((plain - changes - excluded) | lingering), daemons)
     exempt = _find_exempt(state, enabled, changes, outdated, daemons) - excluded
     # A job is not repeated for a reload.
     jobs = {n for n in index_of(spec).oneshots & needed if not starts_with_master(enabled[n])}
+    jobs |= removed_jobs
     held = state.reload.held
+    state = state.with_order(
+        attempts=tuple(x for x in event.attempts if x.name in jobs & unlimited)
+    )
     return state.with_reload(survivors=exempt | needed | held, postponed=needed - jobs - held)
 
 
-def _find_needed(
-    spec: MasterSpec, oneshots: NameSet, enabled: Mapping[str, DaemonSpec], daemons: Daemons
+def _find_awaited(spec: MasterSpec, state: MasterState, event: ConfigReloaded) -> set[str]:
+    """Return the predecessors whose exit the reload waits for. A job does not hold it up."""
+    awaited = set[str]()
+    for wait in (*state.order.waits, *event.waits):
+        if any(map(starts_with_master, index_of(spec).select(wait.starts))):
+            awaited.update(wait.exits)
+    return awaited
+
+
+def _with_needs(
+    spec: MasterSpec, state: MasterState, runs: Iterable[str], daemons: Daemons
 ) -> NameSet:
-    """Return those of the oneshots and their dependencies that the reload would stop."""
+    """Return these runs and their dependencies, including those that the file no longer names."""
+    index = index_of(spec)
+    former: dict[str, list[str]] = {}
+    for name, node in state.order.former_dependencies:
+        former.setdefault(name, []).append(node)
+    removed: dict[str, list[str]] = {}  # by node
+    for name in daemons.keys() - index.by_name.keys() if former else ():
+        for node in {name, stop_order.strip_number(name)}:
+            removed.setdefault(node, []).append(name)
+    found = set(runs)
+    todo = list(found)
+    for name in todo:  # grows
+        for node in former.get(name, ()):
+            members = index.members(node) if index.has_node(node) else {*removed.get(node, ())}
+            todo += members - found
+            found |= members
+    return frozenset(found.union(dependencies.with_dependencies(spec, found)))
+
+
+def _select_running(names: NameSet, daemons: Daemons) -> NameSet:
     return frozenset(
-        name
-        for name in dependencies.with_dependencies(spec, oneshots)
-        if name in enabled and _is_stopped_by_reload(enabled[name], daemons.get(name))
+        n for n in names if not (is_inactive(daemons.get(n)) or is_going_down(daemons.get(n)))
     )
 
 
@@ -80,14 +123,6 @@ def _find_exempt(
     return frozenset(exempt)
 
 
-def _is_stopped_by_reload(daemon: DaemonSpec, current: State | None) -> bool:
-    return not (outlives_master(daemon) or is_inactive(current) or is_going_down(current))
-
-
-def _is_in_progress(oneshot: State | None) -> bool:
-    return isinstance(oneshot, Starting | Up) or is_start_pending(oneshot)
-
-
 def is_unready(daemon: State) -> bool:
     """Return whether a daemon is running and may take any time to become ready."""
     if isinstance(daemon, AwaitingPidfile):
@@ -111,16 +146,12 @@ def _is_unfit_for_adoption(spec: DaemonSpec, daemon: State | None) -> bool:
 
 def find_active(state: MasterState, daemons: Daemons) -> NameSet:
     """Return the survivors that are still active and are not being stopped."""
-    return frozenset(
-        name
-        for name in state.reload.survivors
-        if not (is_inactive(daemons.get(name)) or is_going_down(daemons.get(name)))
-    )
+    return _select_running(state.reload.survivors, daemons)
 
 
 def _find_running_oneshots(spec: MasterSpec, names: Iterable[str], daemons: Daemons) -> NameSet:
     oneshots = index_of(spec).oneshots.intersection(names)
-    return frozenset(name for name in oneshots if _is_in_progress(daemons.get(name)))
+    return frozenset(name for name in oneshots if attempts.is_in_progress(daemons.get(name)))
 
 
 def repeat_oneshots(spec: MasterSpec, state: MasterState, daemons: Daemons) -> MasterState:
@@ -136,7 +167,8 @@ def restart_postponed(spec: MasterSpec, state: MasterState, daemons: Daemons) ->
     if not postponed or START in state.tasks:
         return state, ()
     running = _find_running_oneshots(spec, state.reload.survivors, daemons)
-    released = postponed.difference(dependencies.with_dependencies(spec, running))
+    running |= {each.name for each in state.order.attempts} & state.reload.survivors
+    released = postponed - _with_needs(spec, state, running, daemons)
     if not released:
         return state, ()
     oneshots = index_of(spec).oneshots

@@ -1,41 +1,36 @@
-"""Choose the attempts of oneshots that `apply` waits for, and for how long; see `attempts`."""
+"""For how long `apply` waits for the running attempt of a oneshot; see `attempts`."""
 
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Starting, Up
+from lowsuper.core.daemon import Starting, Stopping, Up
 from lowsuper.core.report.log_events import DaemonDied
-from lowsuper.core.spec.model import is_scheduled
 lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
 lazy from lowsuper.core.daemon_table import DaemonTable
 lazy from lowsuper.core.master.states import MasterState
-lazy from lowsuper.core.reload.changes import Attempt
 lazy from lowsuper.core.report.evidence import Evidence
 lazy from lowsuper.core.spec.model import DaemonSpec
 
 MARGIN = 10 * SECOND
 
 
-def list_running(
+def find_deadlines(
     table: DaemonTable, master: MasterState, evidence: Evidence, timeout: Ns, now: Ns
-) -> tuple[Attempt, ...]:
-    """Return the attempts in progress that are not overdue, and that no request is ending.
+) -> dict[str, Ns]:
+    """Return when each running oneshot is assumed to hang, unless that time has passed.
 
     Args:
         timeout: For how long the client waits for the whole `apply`, or 0 if it has not said.
     """
-    ending = master.order.stop_queue.difference(each.name for each in master.order.attempts)
-    attempts = []
+    deadlines = {}
     for name, spec in table.specs.items():
-        if spec.kind != "oneshot" or is_scheduled(spec) or name in ending:
-            continue
         state = table.states[name]
-        if isinstance(state, Starting | Up):
+        if spec.kind == "oneshot" and isinstance(state, Starting | Up | Stopping):
             deadline = state.since + _find_limit(spec, master, evidence, timeout)
             if deadline > now:
-                attempts.append(Attempt(name, state.run, deadline))
-    return tuple(attempts)
+                deadlines[name] = deadline
+    return deadlines
 
 
 def _find_limit(oneshot: DaemonSpec, master: MasterState, evidence: Evidence, timeout: Ns) -> Ns:

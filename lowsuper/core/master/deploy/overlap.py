@@ -64,7 +64,8 @@ def rename_old_instances(state: MasterState, names: Names, daemons: Daemons) -> 
     aliases = {name: make_alias(name, daemons[name].run) for name in names}
     deployment = state.deployment
     state = state.with_order(
-        background=frozenset(aliases.get(name, name) for name in state.order.background)
+        background=frozenset(aliases.get(name, name) for name in state.order.background),
+        attempts=tuple(x.replace(name=aliases.get(x.name, x.name)) for x in state.order.attempts),
     ).with_deployment(
         old_instances=(*deployment.old_instances, *aliases.items()),
         pinned=deployment.pinned.union(aliases[name] for name in deployment.pinned & {*names}),
