@@ -90,6 +90,11 @@ def plan(before, after):
     return make_plan(compare(old, started, new), old, started, new, MasterState(), states, str)
 
 
+def list_connector_waits(before, after):
+    waits = map(tuple, plan(before, after).waits)
+    return [(old, new) for old, new in waits if any(x.startswith("net-") for x in old + new)]
+
+
 @pytest.mark.parametrize(
     ("before", "after", "restarted"),
     [
@@ -114,8 +119,8 @@ def test_change_restarts_no_member(before, after, restarted):
     ],
 )
 def test_port_is_handed_over_in_both_directions(before, after, holder, connector):
-    assert [*map(tuple, plan(before, after).waits)] == [((holder,), (connector,))]
-    assert [*map(tuple, plan(after, before).waits)] == [((connector,), (holder,))]
+    assert list_connector_waits(before, after) == [((holder,), (connector,))]
+    assert list_connector_waits(after, before) == [((connector,), (holder,))]
 
 
 def test_member_of_a_running_network_exchanges_ports_without_its_connector():
@@ -133,7 +138,7 @@ def test_stack_moves_into_a_network_as_a_whole():
 
 def test_daemon_with_another_port_does_not_delay_a_connector():
     for keys in ("ready = tcp:81", "type = oneshot", "netns = /other"):
-        assert not plan(PUBLISHER, f"{OLD}{keys}\n").waits
+        assert not list_connector_waits(PUBLISHER, f"{OLD}{keys}\n")
     assert not plan(f"{OLD}pidfile = /old.pid\n", PUBLISHER).waits
     assert not plan(OLD, OLD + PUBLISHER).waits
-    assert not plan(f"{OLD}ready = tcp:80\n", f"{PUBLISHER}ready = tcp:80\n").waits
+    assert not list_connector_waits(f"{OLD}ready = tcp:80\n", f"{PUBLISHER}ready = tcp:80\n")

@@ -68,7 +68,8 @@ def test_new_daemon_waits_for_the_previous_owner_of_its_resource(old, new):
 
 def test_daemon_without_shared_resources_does_not_wait():
     before = [daemon("a", listen=PORT), daemon("b", ready=ProbeSpec("exec", "true"))]
-    assert find(before, [daemon("c", ready=ProbeSpec("exec", "true"))]) == ()
+    after = [daemon("a"), daemon("b"), daemon("c", ready=ProbeSpec("exec", "true"))]
+    assert find(before, after) == ()
 
 
 def test_daemon_sharing_a_resource_with_a_retained_daemon_does_not_wait():
@@ -102,9 +103,9 @@ def test_container_waits_for_the_previous_writer_of_its_mount(source, remains):
     ("before", "after"),
     [
         ([container("a")], [container("a", nice=1), container("b")]),
-        ([container("a")], [container("b", VOLUME.replace(read_only=True))]),
+        ([container("a")], [daemon("a"), container("b", VOLUME.replace(read_only=True))]),
         ([container("a", overlap=True)], [daemon("a", overlap=True), container("b")]),
-        ([container("a")], [container("b", BindMount("/v/db2", "/data"))]),
+        ([container("a")], [daemon("a"), container("b", BindMount("/v/db2", "/data"))]),
         ([container("a")], [container("a", BindMount("/v", "/data"))]),
         ([container("a")], [container("a", BindMount("/link/db", "/data")), container("b")]),
         ([container("a", listen=PORT)], [container("b", listen=PORT, overlap=True)]),
