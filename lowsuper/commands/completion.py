@@ -80,7 +80,8 @@ _lowsuper() {
     for ((i = 1; i < last; i++)); do
         word=${words[i]}
         case $word in
-            -n|--instance) ((i++)); master=(-n "${words[i]}") ;;
+            -n) ((i++)); [[ $verb == logs ]] || master=(-n "${words[i]}") ;;
+            --instance) ((i++)); master=(-n "${words[i]}") ;;
             --instance=*) master=(-n "${word#*=}") ;;
             %(valued)s) [[ $verb || $word == --* ]] && ((i++)) ;;
             -*) ;;
@@ -257,6 +258,7 @@ def make_fish() -> str:
         "    for i in (seq 2 (count $words))",
         "        switch $words[$i]",
         "            case -n --instance",
+        "                test $words[$i] = -n; and contains -- logs $words[1..$i]; and continue",
         "                set -l next (math $i + 1)",
         "                test $next -le (count $words); and printf '%s\\n' -n $words[$next]",
         "                return",
