@@ -493,11 +493,12 @@ def describe_error(error: BaseException, timeout: Ns) -> str:
         )
     if _TLS_REQUIRED_ERROR in detail:
         return "server requires TLS; use an https:// URL"
-    if text or detail:
-        return text or f"server error: {detail}"
+    if text:
+        return text
+    # The detail of these errors is the repr of another exception.
     if isinstance(error, ConnectionFailedError | requests.ConnectionError):
         return "connection closed by the server"
-    return "invalid etcd response"
+    return f"server error: {detail}" if detail else "invalid etcd response"
 
 
 def _explain_cause(cause: BaseException) -> str:
