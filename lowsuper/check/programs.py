@@ -53,7 +53,7 @@ class Launcher(Record):
                 self._check_file(program, by_shell=by_shell, depth=depth)
             except FileNotFoundError, NotADirectoryError:
                 path = os.path.normpath(os.path.join(self.directory, program))
-                raise UnusableError(f"file {path} does not exist") from None
+                raise UnusableError(f"file {path} does not exist", _advise(program)) from None
             return
         if self.environment is None:
             return
@@ -141,7 +141,7 @@ def _advise(program: str) -> str:
         return "replace the no-break space (U+00A0) with an ordinary space"
     if " " in program:
         return "remove the quotes, which make the arguments part of the program name"
-    return "use an absolute path"
+    return "" if "/" in program else "use an absolute path"
 
 
 def read_head(file: File) -> bytes | None:
