@@ -290,7 +290,7 @@ def write_pidfile(path: str, pid: int) -> None:
         raise pathpolicy.wrap("pidfile", path, error) from error
     try:
         if not _is_device(dir_fd, name):
-            _replace_atomically(dir_fd, name, b"%d\n" % pid)
+            _replace(dir_fd, name, b"%d\n" % pid)
     except OSError as error:
         advice = "all temporary file names are in use" if error.errno == EEXIST else ""
         raise KernelError("pidfile", error.errno or 0, path, advice) from error
@@ -307,6 +307,28 @@ def _is_device(dir_fd: int, name: str) -> bool:
     except FileNotFoundError:
         return False
     return stat.S_ISCHR(status.st_mode) or stat.S_ISBLK(status.st_mode)
+
+
+def _replace(dir_fd: int, name: str, data: bytes) -> None:
+    """Replace a file, or overwrite one that an init script has prepared in root's directory."""
+    try:
+        _replace_atomically(dir_fd, name, data)
+    except PermissionError:
+        if not _overwrite_own(dir_fd, name, data):
+            raise
+
+
+def _overwrite_own(dir_fd: int, name: str, data: bytes) -> bool:
+    """Write to an existing regular file of this process's user; return False for anything else."""
+    if os.geteuid() == 0:
+        return False  # the owner of the directory could have linked any of root's files there
+    flags = os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+    with suppress(OSError), closing_fd(os.open(name, flags, dir_fd=dir_fd)) as fd:
+        status = os.fstat(fd)
+        if stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and status.st_nlink == 1:
+            os.ftruncate(fd, 0)
+            return os.write(fd, data) == len(data)
+    return False
 
 
 def _replace_atomically(dir_fd: int, name: str, data: bytes) -> None:
@@ -346,7 +368,11 @@ def remove_pidfile(path: str, pid: int | None = None) -> str:
             return ""
         contents = _read_at(dir_fd, name)
         if pid in (None, contents.pid):
-            os.unlink(name, dir_fd=dir_fd)
+            try:
+                os.unlink(name, dir_fd=dir_fd)
+            except PermissionError:
+                if not _overwrite_own(dir_fd, name, b""):
+                    raise
         elif not (contents.missing or contents.pid):
             return contents.reason
     return ""
