@@ -28,6 +28,7 @@ from lowsuper.core.daemon import CheckingPidfile, Down, Finished, Stopping, Up
 from lowsuper.core.master import milestones
 from lowsuper.core.master.conditions import has_finished, run_of
 from lowsuper.core.master.pending import find_owner, find_stand_in
+from lowsuper.core.spec.model import is_scheduled
 from lowsuper.linux import pidfd
 lazy from lowsuper.control.protocol import ControlRequest, Goal
 lazy from lowsuper.control.server import ClientConnection, ResponseJob
@@ -184,7 +185,9 @@ class WaitingClients:
         process = find_stand_in(master, name, states) if past is None else name
         if milestones.is_up(states[process], past, initial_run, needs_ready=goal == READY):
             return True
-        if isinstance(states[process], Finished):
+        spec = self._supervisor.specs[process]
+        awaits_next_run = goal != READY and past is None and is_scheduled(spec)
+        if isinstance(states[process], Finished) and not awaits_next_run:
             raise RequestError(FAILED, f"{name}: {self._describe_state(process)}")
         if self._given_up is None:
             self._given_up = milestones.find_given_up(self._supervisor.spec, master, states)
