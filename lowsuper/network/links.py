@@ -26,7 +26,7 @@ from lowsuper.linux.files import kernel_errors
 from lowsuper.network.namespace import has_link
 from lowsuper.process.command_run import KILL_TIMEOUT, CommandPolicy, CommandRun
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
-from lowsuper.process.python_helper import build_command
+from lowsuper.process.python_helper import build_command, build_environment
 from lowsuper.process.spawn import wait_readable
 lazy from lowsuper.core.spec.values import NetworkLink
 lazy from lowsuper.process.command_run import CommandResult
@@ -146,7 +146,7 @@ class LinkManager:
             role=EXEC,
             programs=(os.fsencode(sys.executable),),
             argv=tuple(map(os.fsencode, argv)),
-            envp=(),
+            envp=build_environment(),
             fds=(
                 FdSource(0, self._context.null_fd),
                 FdSource(1, 2),
