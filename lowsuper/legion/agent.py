@@ -41,6 +41,8 @@ MAX_QUEUED = 256
 
 _MESSAGE_BATCH = 16
 
+_FIRST_UNPRIVILEGED_PORT = 1024
+
 
 class MasterGoneError(Exception):
     """The master has closed its end of the socket pair."""
@@ -242,11 +244,20 @@ def prepare(channel: MasterChannel, config: AgentConfig) -> Agent:
     threads = sum(driver.max_threads for driver in drivers.values())
     renews_sockets = any(map(is_tied_to_link, config.legions))
 
+    ports = [legion.address.port for legion in config.legions if legion.address is not None]
+    binds_low_port = any(port < _FIRST_UNPRIVILEGED_PORT for port in ports)
+
     def report(problem: str) -> None:
         channel.send(messages.LogMessage(config.legions[0].name, f"agent sandbox: {problem}"))
 
     try:
-        problems = confine(config.uid, config.gid, threads=threads, renews_sockets=renews_sockets)
+        problems = confine(
+            config.uid,
+            config.gid,
+            threads=threads,
+            renews_sockets=renews_sockets,
+            binds_low_port=binds_low_port,
+        )
     except LowsuperError as error:
         report(str(error))
         raise
