@@ -219,7 +219,11 @@ def create_driver(
     """Create the UDP or etcd driver for a legion."""
     if legion.etcd is not None:
         return EtcdDriver(legion, config.name, timeout, channel.send, store)
-    return UdpDriver(legion, config.name, config.pid, timeout, send=channel.send, store=store)
+    driver = UdpDriver(legion, config.name, config.pid, timeout, send=channel.send, store=store)
+    for other in config.legions:
+        if other is not legion and other.address == legion.address:
+            driver.expect_packets_of(other)
+    return driver
 
 
 def prepare(channel: MasterChannel, config: AgentConfig) -> Agent:
