@@ -182,7 +182,8 @@ class PacketHandler(ElectionStep):
     def _schedule_reply(self, packet: Packet, member: Member, previous: Member | None) -> None:
         """Announce a new member, and send the next packet early if the sender is waiting for it."""
         node = self.node
-        if member.is_confirmed and (previous is None or not previous.is_confirmed):
+        was_announced = previous is not None and previous.is_confirmed and not previous.is_restored
+        if member.is_confirmed and not was_announced:
             self.emit(
                 LogLine(f"{packet.name} (valor {packet.valor}) joined"),
                 TriggerHooks("node-joined", member),
