@@ -17,6 +17,7 @@ from lowsuper.core.report.log_events import (
     DaemonStopped,
     HealthCheckFailed,
     MainPidChanged,
+    PidfileProblem,
     PidfileWaitFailed,
     StartFailed,
     StartTimedOut,
@@ -79,7 +80,7 @@ class DaemonHistory:
         self.failures = 0  # failed starts and failed runs
         self.origin = ""  # for an old instance, the daemon it belongs to; see `split_off`
         self.exit: LastExit | None = None
-        self.failure: Failure | None = None
+        self.failure: Failure | PidfileProblem | None = None
         self.uid = self.gid = -1  # of the last main process; -1: unknown
         self.domain_type: DomainType = ""
         self.pid = 0
@@ -165,6 +166,8 @@ class DaemonHistory:
                 self._count_restart(event.retry_delay)
                 if isinstance(event, PidfileWaitFailed) and event.launcher_status:
                     self.exit = LastExit(event.launcher_status, 0, event.waited, now)
+            case PidfileProblem() if event.retry_delay:
+                self.failure = event
             case StartTimedOut() | WatchdogExpired() | HealthCheckFailed():
                 self.failure = event
                 self.failures += 1
