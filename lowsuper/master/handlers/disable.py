@@ -13,7 +13,7 @@ from lowsuper.control.protocol import NOT_POSSIBLE, RequestError, success_respon
 from lowsuper.control.server import LATER
 from lowsuper.core.daemon import Stopping
 from lowsuper.core.events import DisabledChanged
-from lowsuper.core.master import disabled, has_finished, is_inactive
+from lowsuper.core.master import disabled, has_finished, is_inactive, oneshots
 from lowsuper.core.master.conditions import run_of
 from lowsuper.core.master.legion import is_disallowed
 from lowsuper.core.master.verdicts import Goal
@@ -82,8 +82,8 @@ class DisableHandler:
         return success_response(names=names, runs=runs, ticket=context.verdicts.open(goals))
 
     def _starts_when_enabled(self, name: str) -> bool:
-        """Return whether a new master would start the daemon, and it has not completed."""
+        """Return whether a new master would start the daemon, and its work is still to do."""
         supervisor = self._supervisor
         spec = supervisor.specs[name]
-        is_done = has_finished(supervisor.states[name])
+        is_done = oneshots.is_complete(supervisor.master, name, supervisor.states)
         return starts_with_master(spec) and not (is_done or is_disallowed(supervisor.master, spec))

@@ -399,15 +399,18 @@ def test_record_of_a_jail_is_repaired_and_moved(own_mounts, masters):
     assert set(states(masters).values()) == {"stopped, disabled"}
 
 
-def test_enable_does_not_repeat_a_oneshot_that_was_changed_back(masters):
+def test_enable_repeats_a_required_oneshot_only_for_other_settings(masters):
     oneshot = "[daemon:migrate]\ncommand = echo first >>{T}/runs\ntype = oneshot\n"
-    masters.start(STATE + oneshot + daemon("app"))
-    ask(masters, "disable", "migrate")
-    for word in ("second", "first"):
-        masters.write(STATE + oneshot.replace("first", word) + daemon("app"))
-        assert masters.run("apply").returncode == 0
-    assert masters.run("enable", "migrate").returncode == 0
-    assert (masters.directory / "runs").read_text() == "first\n"
+    text = STATE + oneshot + daemon("app") + "requires = migrate\n"
+    masters.start(text)
+    assert masters.run("wait", "app").returncode == 0
+    for words, runs in ((("second", "first"), "first\n"), (("second",), "first\nsecond\n")):
+        ask(masters, "disable", "migrate")
+        for word in words:
+            masters.write(text.replace("first", word))
+            assert masters.run("apply").returncode == 0
+        assert masters.run("enable", "migrate").returncode == 0
+        assert (masters.directory / "runs").read_text() == runs
 
 
 @pytest.mark.slow
