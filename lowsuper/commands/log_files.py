@@ -13,6 +13,7 @@ from glob import glob
 
 from lowsuper.check.file_tree import UNKNOWN, FileTree
 from lowsuper.client.discovery import INSTANCE_VARIABLE
+from lowsuper.commands.log_history import LocalReader
 from lowsuper.config.read.files import load_config
 from lowsuper.control.discovery import SOCKET_VARIABLE, find_project_file
 from lowsuper.control.protocol import SCHEMA, RequestError, resolve_names
@@ -85,7 +86,9 @@ class ConfiguredLogs:
         if remark:
             self._remarks.setdefault(remark, []).append(name)
         listing = {"schema": SCHEMA, "ok": True, "name": name, "file": path}
-        return None if files is None else ({**listing, "parts": parts, "gaps": gaps}, files.read_on)
+        if files is None:
+            return None
+        return {**listing, "parts": parts, "gaps": gaps}, LocalReader(files)
 
     def describe(self) -> list[str]:
         """Say what has become of the output that `list_parts` did not find in its own file."""

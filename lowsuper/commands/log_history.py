@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import os
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
 from functools import partial
@@ -13,16 +14,19 @@ from lowsuper.client.output import MasterReader, prepare_search
 from lowsuper.commands.subcommands import UsageError
 from lowsuper.core.base.output_text import latest_stamp, split_lines
 from lowsuper.core.base.units import parse_duration
+from lowsuper.linux import stdio
 from lowsuper.log.search import ALWAYS, CHUNK_SIZE, Period, join_lines
 lazy from lowsuper.client import Client
 lazy from lowsuper.client.daemon import Fields
 lazy from lowsuper.commands.subcommands import Invocation
 lazy from lowsuper.linux import proc
+lazy from lowsuper.log.backups import LogFile
 lazy from lowsuper.log.search import LogSearch, Reader
 lazy from lowsuper.log.stored import Gap, StoredFiles, open_regular
 
 MIN_CHUNK_SIZE = 16 << 10
 LOCAL_CHUNK_SIZE = 128 << 10  # malloc(3) would give a larger one new pages each time
+MAX_KEPT_FD = 200  # the logs of a thousand daemons must not use up the descriptors
 MERGED_BYTES = 8 << 20  # of all logs together, as long as each gets the minimum
 _DAYS_AGO = frozendict(today=0, yesterday=1)
 
@@ -81,12 +85,13 @@ class History:
     ) -> None:
         self.search = search
         self.master_file = ""  # which may have the output, if none is stored
+        self.send: Callable[[str, int, int], int] | None = None  # see `LocalReader`
         self._gaps = gaps
         self._period = period
         self._count = count
         chunks = search.select(period, count)
         self._first = next(chunks, b"")
-        self.chunks: Iterator[bytes] = chain([self._first], chunks)
+        self._chunks: Iterator[bytes] = chain([self._first], chunks)
 
     @property
     def is_empty(self) -> bool:
@@ -98,9 +103,15 @@ class History:
         stamps = map(latest_stamp, split_lines(self._first))
         return next(filter(None, stamps), self.search.first_stamp)
 
+    def print_unchanged(self) -> None:
+        """Copy the lines to standard output."""
+        self.search.bypass = self.send
+        for chunk in self._chunks:
+            stdio.write(chunk)
+
     def read_lines(self) -> Iterator[list[str]]:
-        """Yield the lines in batches, instead of `chunks`."""
-        return map(split_lines, join_lines(self.chunks))
+        """Yield the lines in batches."""
+        return map(split_lines, join_lines(self._chunks))
 
     def list_gaps(self) -> list[Gap]:
         """Return where requested lines may be missing, once the others have been read."""
@@ -124,14 +135,62 @@ def find_history(
     listing: Fields, read: Reader, period: tuple[str, str], count: int | None, log_count: int
 ) -> History:
     """Begin to search a response with `parts` up to any `position`, as one of several logs."""
-    limit = CHUNK_SIZE if isinstance(read, MasterReader) else LOCAL_CHUNK_SIZE
+    limit = LOCAL_CHUNK_SIZE if isinstance(read, LocalReader) else CHUNK_SIZE
     chunk_size = min(max(MIN_CHUNK_SIZE, MERGED_BYTES // log_count), limit)
     end = listing.get("position")
     search, gaps = prepare_search(listing, read, end=end, chunk_size=chunk_size)
     history = History(search, gaps, Period(*period), count)
+    if isinstance(read, LocalReader):
+        history.send = read.send
     if not search.size:
         history.master_file = listing.get("master_file", "")
     return history
+
+
+class LocalReader:
+    """A `Reader` that opens the files itself. The last one may stay open until the exit."""
+
+    def __init__(self, files: StoredFiles, fallback: Reader | None = None) -> None:
+        self._files = files
+        self._fallback = fallback or files.read
+        self._part = ""
+        self._file: LogFile | None = None
+
+    def __call__(self, part: str, offsets: Sequence[int], size: int) -> list[bytes]:
+        """Return the bytes at each offset."""
+        file = self._open(part)
+        if file is None:
+            return self._fallback(part, offsets, size)
+        blocks = [os.pread(file.fd, size, offset) for offset in offsets]
+        if file.fd > MAX_KEPT_FD:
+            self._close()
+        return blocks
+
+    def send(self, part: str, offset: int, size: int) -> int:
+        """Let the kernel copy bytes to standard output, and return how many it has taken."""
+        done = 0
+        # Not every stream supports this, and an ordinary write reports any other error.
+        with suppress(OSError):
+            while (file := self._open(part)) and done < size:
+                count = os.sendfile(1, file.fd, offset + done, size - done)
+                if not count:
+                    break
+                done += count
+        return done
+
+    def _open(self, part: str) -> LogFile | None:
+        if part != self._part:
+            self._close()
+            self._part = part
+            with suppress(OSError):
+                self._file = self._files.open_part(part)
+        return self._file
+
+    def _close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+        self._part = ""
+        self._file = None
 
 
 class LogAccess:
@@ -149,16 +208,7 @@ class LogAccess:
         """Return a reader for the response with `parts` to the request fields `log`."""
         through_master = MasterReader(self._master, log)
         files = self._find_files(listing)
-        if files is None:
-            return through_master
-
-        def read(part: str, offsets: Sequence[int], size: int) -> list[bytes]:
-            with suppress(OSError):
-                if any(blocks := files.read_on(part, offsets, size)):
-                    return blocks
-            return through_master(part, offsets, size)
-
-        return read
+        return through_master if files is None else LocalReader(files, through_master)
 
     def _find_files(self, listing: Fields) -> StoredFiles | None:
         """Return our view of a log. Only files with the IDs that the master has listed are read."""

@@ -286,8 +286,7 @@ class LogPrinter:
     def print_plain(self, log: Log) -> None:
         """Print a log's pending lines without a label."""
         if log.history is not None and not self._is_terminal:
-            for chunk in log.history.chunks:
-                screen.write(chunk)
+            log.history.print_unchanged()
             self._finish(log)
         self._write(self._sanitize(text) for _, text in log.take_lines())
         self._finish(log)

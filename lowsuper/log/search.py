@@ -71,6 +71,8 @@ class LogSearch:
         self._chunk_size = chunk_size
         self._offsets = [*accumulate((each.end - each.start for each in parts), initial=0)]
         self.size = self._offsets[-1]
+        self.bypass: Callable[[str, int, int], int] | None = None
+        """Takes selected bytes by part, offset and size before they are read; returns how many."""
         self.first_stamp = ""  # of the log; only found for a period
         self.has_undated = False  # lines precede the first timestamp
         self.counted = 0  # lines; with a count, all of them or more than that
@@ -84,7 +86,8 @@ class LogSearch:
         if count is not None:
             spans, surplus = self._keep_last(spans, period, count)
         for span in spans:
-            for chunk in self._read_span(span, period):
+            can_bypass = not (surplus or span.needs_filter or span.end == self.size)
+            for chunk in self._read_span(self._send(span) if can_bypass else span, period):
                 if not surplus:
                     yield chunk
                     continue
@@ -92,6 +95,16 @@ class LogSearch:
                 surplus -= len(dropped)
                 if rest and not surplus:
                     yield rest
+
+    def _send(self, span: _Span) -> _Span:
+        """Offer a span to `bypass`, and return what it leaves."""
+        index = bisect_right(self._offsets, span.start) - 1
+        if self.bypass is None or span.start == span.end:
+            return span
+        part = self._parts[index]
+        size = min(span.end, self._offsets[index + 1]) - span.start
+        sent = self.bypass(part.id, part.start + span.start - self._offsets[index], size)
+        return span._replace(start=span.start + sent)
 
     def _divide(self) -> list[_Span]:
         step = max(self._chunk_size, self.size // MAX_SPANS)

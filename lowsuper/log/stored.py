@@ -28,7 +28,6 @@ lazy from lowsuper.log.streams import find_ring_range, read_ring_range
 type Gap = dict[str, str]
 """Output that cannot be read, with the fields of `older` in lowsuper-control(7)."""
 
-MAX_KEPT_FD = 200  # the logs of a thousand daemons must not use up the descriptors
 _BACKUP_SUFFIX = re.compile(
     r"(?:\.(?P<number>\d{1,3})|[.-]\d{4}-?\d\d-?\d\d[\d_-]*)"  # a date, or a Unix time
     r"(?P<compression>\.(?:gz|bz2|xz|zst|lz4|lzma|lzo|zip|Z))?"
@@ -44,7 +43,6 @@ class StoredFiles:
         self._open_path = open_path
         self._backup = backup
         self._paths: dict[str, str] = {}  # by ID, as last seen
-        self._kept: tuple[str, LogFile] | None = None
 
     def list_parts(self) -> tuple[list[Part], list[Gap]]:
         """Return the files, oldest first, and what is missing from them.
@@ -124,30 +122,14 @@ class StoredFiles:
 
     def read(self, part: str, offsets: Sequence[int], size: int) -> list[bytes]:
         """Return the bytes at some offsets of a file, or none if it is gone; see `Reader`."""
-        file = self._find(part)
+        file = self.open_part(part)
         if file is None:
             return [b""] * len(offsets)
         with closing(file):
             return [os.pread(file.fd, size, offset) for offset in offsets]
 
-    def read_on(self, part: str, offsets: Sequence[int], size: int) -> list[bytes]:
-        """Like `read`, but faster, since the last file may stay open until the process exits."""
-        if self._kept is None or self._kept[0] != part:
-            if self._kept is not None:
-                self._kept[1].close()
-            self._kept = None
-            file = self._find(part)
-            if file is None:
-                return [b""] * len(offsets)
-            self._kept = part, file
-        fd = self._kept[1].fd
-        blocks = [os.pread(fd, size, offset) for offset in offsets]
-        if fd > MAX_KEPT_FD:
-            os.close(fd)
-            self._kept = None
-        return blocks
-
-    def _find(self, part: str) -> LogFile | None:
+    def open_part(self, part: str) -> LogFile | None:
+        """Return the file with an ID, if it still exists. The caller closes it."""
         if file := self._open(part):
             return file
         self.list_parts()

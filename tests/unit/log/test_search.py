@@ -33,7 +33,16 @@ class Memory:
 
     def select(self, period=ALWAYS, count=None, chunk_size=500):
         self.search = LogSearch(self.parts, self.read, chunk_size)
-        return b"".join(self.search.select(period, count)).decode().splitlines()
+        output = bytearray()
+
+        def take_half(part, offset, size):
+            output.extend(self.data[int(part)][offset : offset + size // 2])
+            return size // 2
+
+        self.search.bypass = take_half if count != 70 else None
+        for chunk in self.search.select(period, count):
+            output.extend(chunk)
+        return output.decode().splitlines()
 
 
 @pytest.fixture
