@@ -260,7 +260,7 @@ def test_bad_release_under_load_without_a_smoke_test(shell, tmp_path, fault, rev
     def check_health(text):
         keys = "health = http://127.0.0.1:8000/\nhealth_every = 3s\nstart_timeout = 15s\n"
         text = text.replace("replicas", f"{keys}auto_revert = {reverts}\nreplicas")
-        return text.replace("requires = smoke", "requires = migrate")
+        return re.sub(r"ready = http.*(\nprobe_header.*)*", "ready = exec:true", text)
 
     shop = tmp_path / "shop"
     start_shop(shell, shop / "shop.ini", check_health)
