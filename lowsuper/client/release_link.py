@@ -8,14 +8,24 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from errno import EINVAL
 from stat import S_IRGRP, S_IROTH, S_IWGRP, S_IWOTH
+from typing import NamedTuple
 
 from lowsuper.client.connection import ClientError, NotPermittedError
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.paths.safepath import canonical_path
-from lowsuper.linux.paths.staging import name_staged
+from lowsuper.linux.paths.staging import MARK_PREFIX, derive_token, find_mark, name_staged
+lazy from lowsuper.client.daemon import Fields
 lazy from lowsuper.control.responses import ReleaseLinkFields
 
 _LOCK = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 _LOCK_MODE = 0o600  # a reader of the directory, such as the application, must not block deployments
+
+
+class Mark(NamedTuple):
+    """Where a new master goes back to, and the user who has chosen that, or -1 for the caller."""
+
+    target: str
+    owner: int
 
 
 class ReleaseLink:
@@ -111,18 +121,71 @@ class ReleaseLink:
             with suppress(FileNotFoundError):
                 os.unlink(name, dir_fd=self.dir_fd)
 
-    def switch(self, target: str | None, owner: int = -1) -> None:
-        """Replace the link atomically and durably, or with None remove it."""
+    def switch(self, target: str | None, owner: int = -1, mark: Mark | None = None) -> None:
+        """Replace the link atomically and durably, or with None remove it.
+
+        The mark is on the disk before the link moves; see `linux.paths.staging`.
+        """
         if target is None:
             os.unlink(self._name, dir_fd=self.dir_fd)
         else:
-            with self.staged(target) as token:
-                name = name_staged(self._name, token)
-                if owner > 0 and os.geteuid() == 0:  # a link of root's would be trusted more
-                    os.chown(name, owner, -1, dir_fd=self.dir_fd, follow_symlinks=False)
-                os.rename(name, self._name, src_dir_fd=self.dir_fd, dst_dir_fd=self.dir_fd)
+            with self._create(target, owner) as name:
+                if mark is not None:
+                    self._write_mark(derive_token(name, self.dir_fd), mark)
+                self._rename(name, self._name)
+        self._sync()
+
+    @contextmanager
+    def _create(self, target: str, owner: int) -> Iterator[str]:
+        """Yield the name of a temporary link."""
+        with self.staged(target) as token:
+            name = name_staged(self._name, token)
+            if owner > 0 and os.geteuid() == 0:  # a link of root's would be trusted more
+                os.chown(name, owner, -1, dir_fd=self.dir_fd, follow_symlinks=False)
+            yield name
+
+    def _rename(self, old: str, new: str) -> None:
+        os.rename(old, new, src_dir_fd=self.dir_fd, dst_dir_fd=self.dir_fd)
+
+    def _sync(self) -> None:
         with suppress(OSError):  # not every file system can do this for a directory
             os.fsync(self.dir_fd)
+
+    def _write_mark(self, token: str, mark: Mark) -> None:
+        with self._create(mark.target, mark.owner) as name:
+            self._rename(name, name_staged(self._name, token))
+        self._sync()
+
+    def find_token(self) -> str:
+        """Return the token of the present link's mark, or "" if it has none."""
+        return find_mark(os.path.join(self.fields["directory"], self._name))
+
+    def read_mark(self) -> Mark | None:
+        """Return the mark of the deployment that has switched the link, if that has left one."""
+        token = self.find_token()
+        if not token:
+            return None
+        name = name_staged(self._name, token)
+        try:
+            with closing_fd(os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=self.dir_fd)) as fd:
+                return Mark(os.readlink("", dir_fd=fd), os.fstat(fd).st_uid)
+        except FileNotFoundError:
+            return None
+
+    def replace_mark(self, mark: Mark) -> None:
+        """Change where the present link's mark leads, unless the master has removed it."""
+        if token := self.find_token():
+            self._write_mark(token, mark)
+
+    def remove_marks(self, keep: str = "") -> None:
+        """Remove all marks but the one with the token `keep`."""
+        prefix = name_staged(self._name, MARK_PREFIX).removesuffix("~")
+        for name in os.listdir(self.dir_fd):
+            is_mark = name.startswith(prefix) and name.endswith("~")
+            if is_mark and name != name_staged(self._name, keep):
+                with suppress(FileNotFoundError, PermissionError):
+                    os.unlink(name, dir_fd=self.dir_fd)
+        self._sync()
 
     def try_lock(self) -> int | None:
         """Return a descriptor that excludes other deployments, or None if one is in progress."""
@@ -187,6 +250,11 @@ def open_link(fields: ReleaseLinkFields) -> Iterator[ReleaseLink]:
         if isinstance(error, PermissionError):
             raise NotPermittedError("not-permitted", text) from None
         raise ClientError("not-possible", text) from None
+
+
+def list_tokens(status: Fields, field: str) -> list[str | None]:
+    """Return the marks that a response to `status` lists as "closed" or as "interrupted"."""
+    return [each[field] for each in status.get("releases", ())]
 
 
 def _translate(path: str, prefixes: dict[str, str]) -> str | None:

@@ -381,8 +381,8 @@ class Masters:
         return path
 
     def _claim_job_record(self, key: str) -> None:
-        """Remove the records of jobs at teardown, and now if a killed test has left them."""
-        for suffix in ("failed", "succeeded"):
+        """Remove the records of jobs and releases at teardown, and now if a test has left them."""
+        for suffix in ("failed", "succeeded", "releases"):
             record = Path(find_record(MasterSpec(""), key, None).directory, f"{key}.{suffix}")
             if record not in self._job_records:
                 self._job_records.add(record)

@@ -3,17 +3,27 @@
 The client creates `.current.TOKEN~` beside `current`, and sends only the token. So a client can
 make the master read a directory only if it could switch the real link, and the path policy judges
 the same owner and the same directory as it would after the switch.
+
+The *mark* of an unfinished deployment is a staged link to the previous release. Its token stems
+from the new link, so it applies from the instant of the switch, and until any other switch.
 """
 
 from __future__ import annotations
 
 import os
+from binascii import crc32
 from contextlib import suppress
 from stat import S_ISLNK, S_ISVTX
 
+lazy from lowsuper.linux.paths import pathpolicy
+
 MAX_ALIASES = 8
+MARK_PREFIX = "before-"
 
 _selected = {"token": ""}
+
+interrupted: dict[str, bool] = {}
+"""The tokens of the marks that a master has found at its start, and whether it follows each."""
 
 
 def name_staged(name: str, token: str) -> str:
@@ -31,12 +41,33 @@ def is_selected() -> bool:
     return bool(_selected["token"])
 
 
+def derive_token(link: str, dir_fd: int | None = None) -> str:
+    """Return the token of a link's mark, or "" for no link. It outlasts a rename and a reboot."""
+    try:
+        target = os.fsencode(os.readlink(link, dir_fd=dir_fd))
+        created = os.lstat(link, dir_fd=dir_fd).st_mtime_ns
+    except OSError:
+        return ""
+    return f"{MARK_PREFIX}{created:x}-{crc32(target):08x}"
+
+
+def find_mark(link: str) -> str:
+    """Return the token of the mark beside a link, or "" if it has none that could replace it."""
+    token = derive_token(link)
+    return token if token and _could_replace(_locate(link, token), link) else ""
+
+
+def _locate(link: str, token: str) -> str:
+    parent, name = os.path.split(link)
+    return os.path.join(parent, name_staged(name, token))
+
+
 def redirect(path: str, directory: str = "/") -> str:
     """Return a path that passes through a staged link in place of the real one, if there is one.
 
     A relative path starts at `directory`.
     """
-    if not _selected["token"] or "\0" in path:
+    if not (_selected["token"] or interrupted) or "\0" in path:
         return path
     return _find_staged_path(os.path.join(directory, path), MAX_ALIASES) or path
 
@@ -47,8 +78,7 @@ def _find_staged_path(path: str, aliases_left: int) -> str | None:
     for position, name in enumerate(names):
         rest = names[position + 1 :]
         entry = os.path.join(parent, name)
-        staged = os.path.join(parent, name_staged(name, _selected["token"]))
-        if _could_replace(staged, entry):
+        if staged := _find_stand_in(entry):
             return os.path.join(staged, *rest)
         target = _read_own_link(entry) if aliases_left else None
         if target is not None:  # as in /etc/shop.ini -> /srv/shop/current/shop.ini
@@ -57,6 +87,24 @@ def _find_staged_path(path: str, aliases_left: int) -> str | None:
                 return found
         parent = entry
     return None
+
+
+def _find_stand_in(entry: str) -> str:
+    """Return the selected link beside an entry, or else a usable mark that is followed, or ""."""
+    staged = _locate(entry, _selected["token"])
+    if _selected["token"] and _could_replace(staged, entry):
+        return staged
+    token = find_mark(entry) if interrupted else ""
+    mark = _locate(entry, token)
+    return mark if interrupted.get(token) and _leads_to_release(mark) else ""
+
+
+def _leads_to_release(mark: str) -> bool:
+    try:
+        os.close(pathpolicy.open_path(mark, "modify", os.O_PATH | os.O_DIRECTORY))
+    except OSError:  # it has been pruned, or the mark's owner must not choose it
+        return False
+    return True
 
 
 def _could_replace(staged: str, entry: str) -> bool:
