@@ -13,8 +13,8 @@ from lowsuper.control.protocol import NOT_POSSIBLE, RequestError, success_respon
 from lowsuper.control.server import LATER
 from lowsuper.core.daemon import Stopping
 from lowsuper.core.events import DisabledChanged
-from lowsuper.core.master import disabled, has_finished, is_inactive, oneshots
-from lowsuper.core.master.conditions import run_of
+from lowsuper.core.master import disabled, has_finished, is_inactive
+from lowsuper.core.master.conditions import is_complete, run_of
 from lowsuper.core.master.legion import is_disallowed
 from lowsuper.core.master.verdicts import Goal
 from lowsuper.core.spec.model import starts_with_master
@@ -85,5 +85,5 @@ class DisableHandler:
         """Return whether a new master would start the daemon, and its work is still to do."""
         supervisor = self._supervisor
         spec = supervisor.specs[name]
-        is_done = oneshots.is_complete(supervisor.master, name, supervisor.states)
+        is_done = is_complete(supervisor.master, name, supervisor.states)
         return starts_with_master(spec) and not (is_done or is_disallowed(supervisor.master, spec))
