@@ -12,6 +12,7 @@ from lowsuper.core.base.output_text import (
     split_stamp,
 )
 from lowsuper.core.base.record import Record
+lazy from lowsuper.core.saved_state import SavedFailure, SavedMark
 
 MARK_BYTES = 256  # identify a position in a ring buffer
 LATE_LINES = 10  # may still be in a pipe when a mark is made
@@ -23,6 +24,10 @@ class OutputMark(Record):
 
     stamp: str
     buffered: bytes = b""  # the contents of a ring buffer, whose lines have no timestamps
+
+    def save(self) -> SavedMark:
+        """Return the mark in the re-exec format."""
+        return self.stamp, self.buffered.decode("latin-1")
 
     def split(self, data: bytes) -> tuple[list[str], list[str]]:
         """Return the lines up to the mark, with `LATE_LINES` more, and the remaining lines."""
@@ -67,6 +72,17 @@ class FailedOutput(Record):
         # These lines must not displace the error, even if `log_stderr` gets half of the space.
         later = bound(excerpt(added), MAX_BYTES // 2 - len(_join([*shown, GAP])))
         return [*shown, GAP, *later] if 0 < len(later) < len(added) else shown + later
+
+
+def load_output(saved: SavedFailure) -> FailedOutput:
+    """Return the marks that the previous program has saved."""
+    stopped = saved["stopped"] and _load_mark(saved["stopped"])
+    return FailedOutput(_load_mark(saved["failed"]), saved["pid"], stopped)
+
+
+def _load_mark(saved: SavedMark) -> OutputMark:
+    stamp, buffered = saved
+    return OutputMark(stamp, buffered.encode("latin-1"))
 
 
 def _join(lines: list[str]) -> bytes:

@@ -18,13 +18,16 @@ from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.lifecycle import PRE_START
 from lowsuper.core.spec.model import has_succeeded, matches_codes
 from lowsuper.log.master import format_rfc3339
-from lowsuper.master.handlers.failure_marks import FailedOutput
+from lowsuper.master.handlers.failure_marks import FailedOutput, load_output
 from lowsuper.master.handlers.follow import OutputReader, with_stderr_log
 lazy from lowsuper.control import explanations
 lazy from lowsuper.control.probe_advice import explain_redirect, explain_refusal, explain_unproven
 lazy from lowsuper.control.server import ClientConnection
+lazy from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.report.log_events import LogEvent
+lazy from lowsuper.core.saved_state import SavedFailure, SavedFailures
+lazy from lowsuper.core.spec import model, publish, values
 lazy from lowsuper.core.spec.model import DaemonSpec
 lazy from lowsuper.master.handlers.bind_errors import explain_own_bind
 lazy from lowsuper.master.handlers.context import RequestContext
@@ -123,6 +126,28 @@ class FailureReporter:
         socket = self._supervisor.spec.syslog_socket
         has_receiver = os.path.exists(explanations.SYSLOG_PATH)
         return explanations.explain_silence(spec, no_lines, socket, has_receiver=has_receiver)
+
+    def save_state(self) -> SavedFailures:
+        """Return the state for `resume`, without the daemons that have been removed."""
+        specs = self._supervisor.specs
+        runs: dict[str, SavedFailure] = {}
+        for name in self._failed_runs.keys() & specs.keys():
+            spec, output = self._failed_runs[name]
+            runs[name] = {
+                "spec": to_plain(spec),
+                "failed": output.failed.save(),
+                "pid": output.pid,
+                "stopped": output.stopped and output.stopped.save(),
+            }
+        refusals = {name: text for name, text in self._refusals.items() if name in specs}
+        return {"runs": runs, "refusals": refusals}
+
+    def resume(self, saved: SavedFailures) -> None:
+        """Take over the failures that the previous program has marked."""
+        self._refusals = saved["refusals"]
+        classes = find_classes((model, publish, values))
+        for name, each in saved["runs"].items():
+            self._failed_runs[name] = from_plain(each["spec"], classes), load_output(each)
 
     def _mark_failure(self, name: str) -> None:
         spec = self._supervisor.specs[name]
