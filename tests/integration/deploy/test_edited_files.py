@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
+
 import pytest
 
-from tests.support.live.deployments import connect, run, serving, wait_replaced
+from tests.support.live.deployments import command, connect, run, serving, wait_replaced
 from tests.support.masters import DEADLINE, needs_root
 from tests.support.polling import wait_until
 
@@ -185,3 +187,30 @@ def test_edit_is_deployed_in_a_jail(masters, key):
     site = Site(masters, text, "unshare = fs,pid\n")
     assert site.apply("fatal") == (1, ["smoke:fatal", "web:fatal", "web:first"])
     assert site.apply("second") == (0, ["smoke:second", "web:second"])
+
+
+def test_restart_after_a_revert_names_the_ignored_file_before_it_stops_anything(masters):
+    keys = "stop_command = sh -c 'cp said seen; kill $MAINPID'\n"
+    (masters.directory / "said").touch()
+    site = Site(masters, f"{WEB}{ENVFILE}\n{keys}")
+    assert site.apply("fatal")[0] == 1
+    with (masters.directory / "said").open("w") as said:
+        subprocess.run(command(masters, "restart", "web"), stderr=said, check=True)
+    assert site.take_trace()[-1] == "web:first"
+    for name in ("seen", "said"):
+        assert (masters.directory / name).read_text().count(f"{masters.directory}/secret") == 1
+    site.edit("second")
+    assert "secret" not in run(masters, "restart", "web")[1]
+
+
+def test_edit_is_reported_for_a_daemon_that_another_master_has_started(masters):
+    text = f"{WEB}{ENVFILE}\npidfile = {{T}}/pid\ndaemonize = true\n"
+    (masters.directory / "app").write_text(PROGRAM)
+    (masters.directory / "secret").write_text("TOKEN=first\n")
+    assert masters.start(f"[lowsuper]\nedition = 2\n{text}").stop() == 0
+    master = masters.start(f"[lowsuper]\nedition = 2\n{text}")
+    (masters.directory / "secret").write_text("TOKEN=second\n")
+    output = run(masters, "diff")[1]
+    assert run(masters, "stop", "web")[0] == 0
+    assert master.stop() == 0
+    assert f"{masters.directory}/secret" in output
