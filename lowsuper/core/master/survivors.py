@@ -40,8 +40,10 @@ def choose(
     enabled = {each.name: each for each in select_enabled(state, spec.daemons)}
     ending = state.order.stopping | state.order.stop_queue
     excluded = ending | find_predecessors(state)
-    changes = frozenset(event.changed)
     running = _find_running_oneshots(spec, enabled.keys() - excluded, daemons)
+    # A removed job that is added again during its run finishes like a changed one.
+    returned = {name for name in running.intersection(event.added) if is_scheduled(enabled[name])}
+    changes = frozenset(event.changed) - returned
     outdated = {
         n for n in running if not changes.isdisjoint(dependencies.with_dependencies(spec, (n,)))
     }
