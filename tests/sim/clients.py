@@ -94,6 +94,8 @@ class Master(scenario.Master):
         self.fails_checks = False
 
     def settle(self):
+        if self.supervisor.is_drained and not any(each.job for each in self.operator.requests):
+            return  # for speed: nothing has happened since the last audit
         super().settle()
         self.desk.reloads.on_settled()
         for request in self.operator.requests:
