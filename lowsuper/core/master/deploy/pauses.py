@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, Up
-from lowsuper.core.events import RunFailed
 from lowsuper.core.master.conditions import is_between_batches, is_serving
 from lowsuper.core.master.pending import find_previous, replacements_of
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME
 lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.master import throttle
-lazy from lowsuper.core.master.deploy import recovery
 lazy from lowsuper.core.master.deploy.retries import MAX_SKIPPED_DELAY
 lazy from lowsuper.core.master.states import Daemons, MasterState, Result, Rollout
 lazy from lowsuper.core.reload.changes import IN_PLACE
@@ -54,13 +52,26 @@ def keep_last_replica(
         deadline = end - SECOND  # its next run would hide the pause
         if now < deadline:
             return _wait_until(state, deadline, now)
-        return recovery.on_run_failed(spec, state, RunFailed(first), daemons)
+        return _replace_rollout(state, rollout, rollout.replace(overdue=first)), ()
     starts = [each.since for each in updated.values() if type(each) is Up]
     if not starts:
         return None
     trial = OVERLAP_MIN_UPTIME if daemon.min_uptime is None else daemon.min_uptime
     deadline = min(starts) + trial + _EXTRA_UPTIME
     return _wait_until(state, deadline, now) if now < deadline else None
+
+
+def take_overdue(state: MasterState) -> tuple[MasterState, str]:
+    """Return a replica whose pause has failed its deployment, or "". Each is returned once."""
+    for rollout in state.deployment.rollouts:
+        if rollout.overdue:
+            return _replace_rollout(state, rollout, rollout.replace(overdue="")), rollout.overdue
+    return state, ""
+
+
+def _replace_rollout(state: MasterState, old: Rollout, new: Rollout) -> MasterState:
+    rollouts = tuple(new if each == old else each for each in state.deployment.rollouts)
+    return state.with_deployment(rollouts=rollouts)
 
 
 def _is_last_old_replica(
