@@ -47,18 +47,17 @@ def keep_last_replica(
     paused = [(x.until, n) for n, x in updated.items() if type(x) is Backoff and x.is_recycled]
     if rollout.has_batches:
         return (state, ()) if paused else None
-    if paused:
-        end, first = min(paused)
-        deadline = end - SECOND  # its next run would hide the pause
-        if now < deadline:
-            return _wait_until(state, deadline, now)
-        return _replace_rollout(state, rollout, rollout.replace(overdue=first)), ()
-    starts = [each.since for each in updated.values() if type(each) is Up]
-    if not starts:
-        return None
     trial = OVERLAP_MIN_UPTIME if daemon.min_uptime is None else daemon.min_uptime
-    deadline = min(starts) + trial + _EXTRA_UPTIME
-    return _wait_until(state, deadline, now) if now < deadline else None
+    proven_at = [x.since + trial + _EXTRA_UPTIME for x in updated.values() if type(x) is Up]
+    if any(at <= now for at in proven_at) or not (proven_at or paused):
+        return None
+    if not paused:
+        return _wait_until(state, min(proven_at), now)
+    end, first = min(paused)
+    deadline = end - SECOND  # its next run would hide the pause
+    if now < deadline:
+        return _wait_until(state, min([deadline, *proven_at]), now)
+    return _replace_rollout(state, rollout, rollout.replace(overdue=first)), ()
 
 
 def take_overdue(state: MasterState) -> tuple[MasterState, str]:
