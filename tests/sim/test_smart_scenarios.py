@@ -363,9 +363,21 @@ def test_own_pidfile_is_rewritten(host, number):
     pid = pid_of(host)
     for _ in range(3):
         host.write(PATH, number)
-        host.run(SECOND)
+        host.run(3 * SECOND)
         assert host.files[PATH] == pid
     assert len(world.logged(PidfileMismatch)) == 1
+
+
+@pytest.mark.parametrize("command", ["q", "r"])
+def test_own_pidfile_is_rewritten_before_the_daemon_is_left_running(host, command):
+    world = master(host, smart(daemonize=True), program=Program(writes="never"))
+    pid = pid_of(host)
+    host.write(PATH, None)
+    host.run(SECOND)
+    world.fifo(command)
+    host.run(SECOND // 2)
+    assert host.files[PATH] == pid
+    assert host.launches == {PATH: 1}
 
 
 def test_own_pidfile_is_removed_when_the_daemon_exits(host):

@@ -559,6 +559,7 @@ def test_own_pidfile_that_is_lost_during_the_start_is_restored_at_readiness():
     play = Play(SMART2, Up(RUN, NOW, spawns=1, pid=77, ready=False))
     play(PidfileChanged()).absent(left=True)(Ready(RUN))
     assert of_kind(play.done, FindRunning)
+    play.absent(left=True)(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD)
     assert of_kind(play.absent(left=True).done, WriteDaemonPidfile)
 
 
@@ -1194,8 +1195,16 @@ def test_pidfile_that_cannot_be_checked_under_a_live_daemon_is_reported_once():
     assert play.kind == Up
 
 
+def test_daemon_has_time_to_replace_the_pidfile_that_lowsuper_wrote():
+    play = up(SMART2)(PidfileChanged()).absent(left=True)
+    assert play.done == (SetTimer(RUN, play.now + MISMATCH_GRACE_PERIOD),)
+    assert play(PidfileChanged()).absent(left=True).done == ()
+    assert play(PidfileChanged()).found(77).done == (CancelTimer(),)
+
+
 def test_own_pidfile_is_always_rewritten_and_logged_once():
-    play = up(SMART2)
+    play = up(SMART2)(PidfileChanged()).absent(left=True)
+    play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD)
     for number in range(3):
         play(PidfileChanged()).absent(left=True)
         assert only(play.done, WriteDaemonPidfile) == WriteDaemonPidfile(RUN)
