@@ -53,7 +53,8 @@ class Launcher(Record):
                 self._check_file(program, by_shell=by_shell, depth=depth)
             except FileNotFoundError, NotADirectoryError:
                 path = os.path.normpath(os.path.join(self.directory, program))
-                raise UnusableError(f"file {path} does not exist", _advise(program)) from None
+                advice = _advise(program) if self._has_arguments(program, depth) else ""
+                raise UnusableError(f"file {path} does not exist", advice) from None
             return
         if self.environment is None:
             return
@@ -71,6 +72,17 @@ class Launcher(Record):
             else:
                 return
         raise failure or UnusableError(f"program {program} not found in PATH", _advise(program))
+
+    def _has_arguments(self, program: str, depth: int) -> bool:
+        """Return whether a program precedes the first space, which a path may also contain."""
+        words = program.replace("\xa0", " ").split(" ")
+        if len(words) < 2 or (self.environment is None and "/" not in words[0]):
+            return False
+        try:
+            self.check(words[0], by_shell=True, depth=depth)
+        except UnusableError, OSError:
+            return False
+        return True
 
     def _check_file(self, path: str, *, by_shell: bool, depth: int) -> None:
         try:
@@ -141,7 +153,7 @@ def _advise(program: str) -> str:
         return "replace the no-break space (U+00A0) with an ordinary space"
     if " " in program:
         return "remove the quotes, which make the arguments part of the program name"
-    return "" if "/" in program else "use an absolute path"
+    return "use an absolute path"
 
 
 def read_head(file: File) -> bytes | None:

@@ -161,6 +161,26 @@ def test_program_is_validated_by_mode_and_first_line(make, text, mode, reason):
     assert bool(reason) == bool(judged)
 
 
+@pytest.mark.parametrize(
+    ("program", "advice"),
+    [
+        ("/bin/sh -e", "quotes"),
+        ("sh bin/serve", "quotes"),
+        ("/bin/sh\xa0-e", "no-break space"),
+        ("/nope/My App/serve", ""),
+        ("/bin /serve", ""),
+        ("My App/serve", ""),
+        ("/nope/serve", ""),
+    ],
+)
+def test_only_a_program_with_arguments_is_taken_for_a_quoted_command(program, advice):
+    launcher = Launcher(FileTree(), "/", None, Environment({"PATH": os.defpath}))
+    with pytest.raises(UnusableError) as caught:
+        launcher.check(program)
+    assert advice in caught.value.advice
+    assert bool(advice) == bool(caught.value.advice)
+
+
 def test_shell_treats_a_file_without_an_interpreter_line_as_a_script(make):
     assert judge(make("x", b"echo hi\n"), by_shell=True) == ""
 
