@@ -948,3 +948,59 @@ def test_agent_has_room_for_the_threads_of_many_legions():
 def test_threads_of_the_same_user_do_not_use_up_those_of_the_agent():
     command = [sys.executable, "-c", SHARED_USER.format(uid=NOBODY)]
     subprocess.run(command, check=True, timeout=60)
+
+
+BINDS = """
+import socket
+from lowsuper.legion.sandbox import confine
+udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+status = open("/proc/self/status")
+{prelude}
+confine({uid}, {uid}, threads=0, binds_low_port={is_low})
+udp.bind(("0.0.0.0", 694 if {is_low} else 9191))
+print(*(line.split()[1] for line in status if line.startswith(("CapPrm", "CapEff"))))
+"""
+AS_USER = f"""
+import os, prctl
+prctl.set_keepcaps(True)
+os.setresuid({NOBODY}, {NOBODY}, {NOBODY})
+prctl.cap_effective.net_bind_service = True
+"""
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("bounding", "prelude", "uid", "is_low"),
+    [
+        ("", "", NOBODY, True),
+        ("", "", NOBODY, False),
+        ("", AS_USER, NOBODY, True),
+        ("-all,+net_bind_service", "", 0, True),
+        ("-all", "", 0, False),
+    ],
+    ids=["root", "high port", "user with capabilities", "container", "root without capabilities"],
+)
+def test_agent_keeps_only_the_capability_that_its_port_needs(bounding, prelude, uid, is_low):
+    code = BINDS.format(prelude=prelude, uid=uid, is_low=is_low)
+    limit = ("setpriv", f"--bounding-set={bounding}") if bounding else ()
+    command = ["unshare", "--net", *limit, sys.executable, "-c", code]
+    output = subprocess.check_output(command, text=True, timeout=DEADLINE)
+    net_bind_service = 1 << 10
+    assert [int(each, 16) for each in output.split()] == [net_bind_service if is_low else 0] * 2
+
+
+@needs_root
+def test_agent_listens_on_a_low_port(agents, network):
+    legion = make_legion(endpoint("127.0.0.1", 694), (), quorum=0)
+    agent = agents.start(legion, prefix=network.prefix)
+    agents.wait(lambda: agent.leads)
+
+
+@needs_root
+def test_packets_of_another_legion_in_the_group_are_not_reported(agents, network):
+    address = endpoint(GROUP, 9191)
+    first = make_legion(address, (address,), multicast=True, quorum=0)
+    second = first.replace(name="other", secret=Secret(SECRET[::-1] + "x"))
+    agent = agents.start(first, second, prefix=network.prefix)
+    agents.wait(lambda: agent.occurred().count("lord") == 2)
+    assert not [line for line in agent.log_lines() if "secret" in line]
