@@ -40,3 +40,11 @@ def test_advice_suits_either_value_of_stop_group(bash):
 def test_shutdown_succeeds_if_it_cannot_report_a_sigkill(bash):
     start_master(bash, f"[daemon:a]\n{STUBBORN}")
     bash.check(Step("lowsuper shutdown >/dev/null 2>/dev/full; echo $?", "0"))
+
+
+@pytest.mark.slow
+def test_sigkill_of_an_old_instance_is_still_reported_after_a_reexec(bash):
+    start_master(bash, f"[daemon:a]\n{STUBBORN}overlap = true\nmin_uptime = 0.1s\n")
+    bash.run("lowsuper restart a")
+    bash.check(Step("lowsuper why", "a:...SIGKILL...", retry=True))
+    bash.check(Step("lowsuper reexec -q && lowsuper why", "a:...SIGKILL..."))
