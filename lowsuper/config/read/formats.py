@@ -135,10 +135,14 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401, C901  # PyYAML has no types
         loader = getattr(yaml, "CSafeLoader", PureLoader)
         try:
             _check_yaml_size(yaml.parse(text, Loader=loader))
-        except yaml.MarkedYAMLError:
+        except yaml.MarkedYAMLError as first:
             # libyaml rejects some valid YAML, such as {data:} and a block that begins with a tab.
             loader = PureLoader
-            _check_yaml_size(yaml.parse(text, Loader=loader))
+            try:
+                _check_yaml_size(yaml.parse(text, Loader=loader))
+            except yaml.MarkedYAMLError as second:
+                # So does this one, such as a tab after a colon. The later error is the real one.
+                raise max(first, second, key=_locate_yaml_error) from None
         return yaml.compose(text, Loader=loader)
     except FormatError:
         raise
@@ -158,6 +162,11 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401, C901  # PyYAML has no types
         raise FormatError(0, f"invalid YAML: {error}") from None
     except RecursionError:
         raise FormatError(0, "nesting is too deep") from None
+
+
+def _locate_yaml_error(error: Any) -> tuple[int, int]:  # noqa: ANN401  # PyYAML has no types
+    mark = error.problem_mark or error.context_mark
+    return (mark.line, mark.column) if mark else (0, 0)
 
 
 def _check_yaml_size(events: Iterator[Any]) -> None:

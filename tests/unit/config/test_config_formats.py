@@ -271,3 +271,12 @@ def test_ini_file_may_include_another_format():
 def test_extension_selects_the_format():
     assert text.find_format("/a.b/c.yml") == text.YAML
     assert text.find_format("/a.yml/c") == text.INI
+
+
+@pytest.mark.parametrize("valid", ["a:\tb", "a: {data:}"])
+def test_yaml_error_is_not_blamed_on_a_line_that_only_one_parser_accepts(valid):
+    if not pytest.importorskip("yaml").__with_libyaml__:
+        pytest.skip("needs: libyaml")
+    with pytest.raises(formats.FormatError) as caught:
+        formats.compose_yaml(f"{valid}\nc: d\ne: ]\n")
+    assert caught.value.line == 3
