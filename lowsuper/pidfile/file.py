@@ -280,6 +280,7 @@ def write_pidfile(path: str, pid: int) -> None:
 
     On failure the old file is unchanged. An unprivileged owner of the directory can remove the
     file, but cannot redirect the write. Nothing is written for a device such as /dev/null.
+    An ordinary user who cannot replace their own file overwrites it instead, which keeps its mode.
 
     Raises:
         KernelError: The file cannot be created, or `path` is a directory.
