@@ -93,3 +93,12 @@ def test_stop_of_a_dependent_may_outlast_the_timeout_of_the_launch(monkeypatch):
             assert Path(master.directory, "stops").read_text() == "done\n"
             master.wait("app")
         master.wait("app")
+
+
+def test_manual_daemon_runs_again_after_its_override_has_failed():
+    mock = {"command": 'test -z "$BAD" && exec sleep 1000', "start": "manual", "restart": "never"}
+    with lowsuper.launch({"mock": mock}) as master:
+        master.start("mock")
+        with pytest.raises(lowsuper.ClientError), master.override("mock", env="BAD=1"):
+            pytest.fail("the block was entered")
+        assert master.status()["mock"].state == "running"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -452,6 +453,10 @@ restart = never
 command = sleep 1000
 ready = file:%(run-dir)/never
 start = manual
+[daemon:seed]
+type = oneshot
+command = true
+start = manual
 [daemon:lazy]
 command = sleep 1000
 listen = %(run-address):7000
@@ -574,6 +579,10 @@ def suspended(services): services.stop("job")
 
 def test_start(services, suspended): services.start("job")
 def test_last(services): assert services.status()["job"].state == "stopped"
+""",
+    "ended in a test": """
+def test_start(services): services.start("seed")
+def test_next(services): assert services.status()["seed"].state == "stopped"
 """,
     "stopped job": """
 def test_quiet(services): pass
@@ -870,3 +879,23 @@ def test_timeout_may_be_infinite(project):
         "test_a.py": "def test(services): services.stop('a')",
     }
     project(files, "-o", "lowsuper_timeout=inf", "-o", "lowsuper_isolate=true")
+
+
+def test_run_directory_is_kept_only_if_a_teardown_fails(project, tmp_path):
+    test = """
+import pathlib, pytest
+
+@pytest.fixture(params=["good", "bad"])
+def checked(services, request):
+    pathlib.Path(request.param).write_text(services.directory)
+    yield
+    assert request.param == "good"
+
+def test_a(checked): pass
+"""
+    options = "-olowsuper_keep_failed=true", "-olowsuper_scope=function"
+    output = project({"services.ini": SERVICES, "test_a.py": test}, *options, code=1)
+    kept = (tmp_path / "bad").read_text()
+    shutil.rmtree(kept)
+    assert kept in output
+    assert not os.path.exists((tmp_path / "good").read_text())

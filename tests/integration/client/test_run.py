@@ -231,6 +231,20 @@ def test_leftover_processes_are_terminated(run):
     assert "terminating leftover processes: pid " in result.stderr
 
 
+def test_leftover_gets_no_second_sigterm_when_another_exits(run, tmp_path):
+    (tmp_path / "worker.py").write_text(
+        "import signal, sys\n"
+        "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])\n"
+        "print(flush=True)\n"
+        "signal.sigwait([signal.SIGTERM])\n"
+        "if signal.sigtimedwait([signal.SIGTERM], float(sys.argv[1])) is None:\n"
+        "    print('once', file=sys.stderr)\n"
+    )
+    worker = f"{sys.executable} {tmp_path}/worker.py"
+    result = run(ONE, "sh", "-c", f"({worker} 0.1 & {worker} 0.4 &) | head -n 2")
+    assert result.stderr.count("once\n") == 2
+
+
 @pytest.mark.parametrize(
     "prefix",
     [(), pytest.param(("setpriv", "--bounding-set=-sys_ptrace"), marks=needs_root)],

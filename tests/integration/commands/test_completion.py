@@ -82,6 +82,8 @@ def test_bash_offers_subcommands_names_and_options(shell, tmp_path):
     assert shell.bash("lowsuper stop web:") == ["2"]
     assert shell.bash("lowsuper -n test why d") == ["db"]
     assert shell.bash("lowsuper -n nobody why d") == []
+    assert shell.bash("lowsuper logs -n 5 d") == ["db"]
+    assert shell.bash("lowsuper -n nobody logs -n 5 d") == []
     assert shell.bash("lowsuper logs --f") == ["--follow"]
     assert shell.bash("lowsuper status --m") == ["--memory"]
     assert shell.bash("lowsuper stop --m") == []
@@ -99,6 +101,7 @@ def test_fish_offers_subcommands_names_and_options(shell):
     assert shell.fish("lowsuper stop w") == ["web", "web:2", "worker"]
     assert shell.fish("lowsuper -n test why d") == ["db"]
     assert shell.fish("lowsuper -n nobody why d") == []
+    assert shell.fish("lowsuper logs -n 5 d") == ["db"]
     assert shell.fish("lowsuper logs --fo") == ["--follow"]
     assert shell.fish("lowsuper status --color n") == ["never"]
 

@@ -11,8 +11,10 @@ import time
 
 import pytest
 
+import lowsuper
 from tests.support.control import Client, socket_of
 from tests.support.events import exited, killed
+from tests.support.masters import DEADLINE
 from tests.support.polling import wait_until
 
 BEAT = "[daemon:beat]\nevery = 1s\ncommand = "
@@ -160,3 +162,11 @@ def test_command_runs_while_a_scheduled_daemon_waits(masters):
     master = masters.launch("run", str(file), "--strict", "--", "sh", "-c", "sleep 0.3; echo done")
     master.wait_output("^done$")
     assert master.wait() == 0
+
+
+def test_wait_for_running_outlasts_the_result_of_an_earlier_run(masters):
+    master = masters.start(BEAT + "sleep 0.1\n")
+    master.wait_event("DaemonCompleted", name="beat")
+    with lowsuper.connect(socket_of(masters)) as client:
+        assert client.wait("beat", "running", timeout=DEADLINE)["beat"].run > 1
+    assert master.stop() == 0

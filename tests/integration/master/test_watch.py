@@ -216,3 +216,16 @@ def test_runtime_and_state_directories_are_ignored(masters):
     (masters.directory / "state.1").mkdir()  # not a rotated log
     (masters.directory / "state.1/source").touch()
     master.wait_event("DaemonStopping", reason=f"watch {masters.directory}/state.1/source")
+
+
+def test_pidfile_of_a_daemon_causes_no_restart(masters):
+    keys = "watch = src\npidfile = src/app.pid\ndaemonize = true"
+    edit(masters, "src/a")
+    master = masters.start(SETTLE + daemon("app", keys) + daemon("marker", "watch = mark"))
+    with connect(masters) as client:
+        edit(masters, "mark")
+        client.wait("marker", past={"marker": 1}, timeout=DEADLINE)
+        master.wait_idle()
+        run = client.status()["app"].run
+        client.stop("app")
+    assert run == 1

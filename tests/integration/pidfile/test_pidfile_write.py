@@ -249,3 +249,27 @@ def test_link_such_as_dev_stdout_is_neither_replaced_nor_removed(tmp_path):
     write_pidfile(str(link), 123)
     assert not remove_pidfile(str(link), 123)
     assert link.is_symlink()
+
+
+@needs_root
+@pytest.mark.parametrize("kind", ["own", "of another user", "hard link", "symbolic link"])
+def test_only_a_prepared_file_of_the_user_is_overwritten(open_directory, kind):
+    path = open_directory / "some.pid"
+    file = open_directory / "other" if kind.endswith("link") else path
+    file.write_text("1234567\n")
+    file.chmod(0o666 if kind == "of another user" else 0o644)
+    os.chown(file, 0 if kind == "of another user" else NOBODY, -1)
+    if kind == "hard link":
+        path.hardlink_to(file)
+    elif kind == "symbolic link":
+        path.symlink_to(file)
+
+    def act():
+        with contextlib.suppress(KernelError):
+            write_pidfile(str(path), 5)
+        written = file.read_text()
+        with contextlib.suppress(KernelError):
+            remove_pidfile(str(path))
+        return written, file.read_text()
+
+    assert in_child(act, uid=NOBODY) == (("5\n", "") if kind == "own" else ("1234567\n",) * 2)

@@ -98,3 +98,11 @@ def test_except_is_no_abbreviation(words):
 def test_uwsgi_command_lines_that_resemble_except_are_accepted():
     assert parse("--exception", "x") == [("exception-handler", "x")]
     assert parse("--declare-option", "except=env=SKIP=$1", "--except", "x")[1] == ("except", "x")
+
+
+@pytest.mark.parametrize(
+    ("value", "options"), [("web", []), ("web :9191 90 bf-cbc:x", ["legion", "legion-node"])]
+)
+def test_variables_that_a_legion_sets_are_no_options(value, options):
+    environ = {"LOWSUPER_LEGION": value, "LOWSUPER_LEGION_NODE": "web b:9191"}
+    assert [each.name for each in parse_environment(environ)] == options

@@ -118,9 +118,9 @@ def test_long_run_resets_the_delay_even_if_it_was_never_ready(keys):
 
 
 @pytest.mark.parametrize(
-    ("key", "delay"), [("backoff = 1s..1m", 16), ("exponential_backoff = true", 0)]
+    ("key", "delay"), [("backoff = 1s..1m", 1), ("exponential_backoff = true", 0)]
 )
-def test_only_exponential_backoff_starts_over_after_an_unhealthy_stable_run(key, delay):
+def test_delay_starts_over_after_an_unhealthy_stable_run(key, delay):
     text = f"[daemon:a]\ncommand = a\nhealth = tcp:1\nhealth_fails = 1\nstop_timeout = 1\n{key}"
     (spec,), now = load_text(text).daemons, STABLE_UPTIME
     state, _ = step(

@@ -14,6 +14,7 @@ from lowsuper.core.report.log_events import (
     DaemonStopped,
     HealthCheckFailed,
     MainPidChanged,
+    PidfileProblem,
     PidfileWaitFailed,
     StartFailed,
 )
@@ -123,3 +124,10 @@ def test_exit_counts_as_a_failure_unless_it_is_known_to_be_a_success(exit_event,
     history = DaemonHistory()
     history.record(exit_event, 1)
     assert history.failures == failures
+
+
+def test_pidfile_check_is_a_failure_only_while_it_prevents_the_start():
+    problem = PidfileProblem("d", "cannot read the pidfile", retry_delay=10)
+    assert fold(STARTED, DIED, problem).failure == problem
+    assert fold(STARTED, DIED, problem, STARTED).failure is None
+    assert fold(STARTED, DIED, problem.replace(retry_delay=0)).failure is None

@@ -24,7 +24,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.spec.backoff import BURST
 from lowsuper.core.spec.command import parse_command
-from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
+from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Hook, Print
 from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import ConfigOrigin
@@ -448,3 +448,10 @@ def test_sighup_keeps_no_revert_if_it_joins_a_deferred_reload():
     assert play.state.is_sighup
     play.do(ControlCommand("reload"), SignalReceived(SIGHUP))
     assert not play.state.is_sighup
+
+
+@pytest.mark.parametrize(("root", "chdir"), [(None, None), ("/x", "/srv")])
+def test_directory_of_an_earlier_hook_stays_unless_the_jail_has_a_root(root, chdir):
+    jail = JailSpec(root, way="chroot" if root else "unshare", namespaces=("uts",))
+    hooks = (hook("pre-jail", ChangeDirectory("/app")),)
+    assert build_inner_spec(SPEC.replace(chdir="/srv", jail=jail, hooks=hooks)).chdir == chdir
