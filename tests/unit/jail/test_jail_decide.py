@@ -455,3 +455,11 @@ def test_directory_of_an_earlier_hook_stays_unless_the_jail_has_a_root(root, chd
     jail = JailSpec(root, way="chroot" if root else "unshare", namespaces=("uts",))
     hooks = (hook("pre-jail", ChangeDirectory("/app")),)
     assert build_inner_spec(SPEC.replace(chdir="/srv", jail=jail, hooks=hooks)).chdir == chdir
+
+
+def test_explicit_chdir_applies_in_the_jail_despite_an_earlier_hook():
+    jail = JailSpec(None, way="unshare", namespaces=("uts",))
+    hooks = (hook("pre-jail", ChangeDirectory("/build")),)
+    origins = (ConfigOrigin("f", 2, "chdir", "/srv"),)
+    spec = SPEC.replace(chdir="/srv", jail=jail, hooks=hooks, origins=origins)
+    assert build_inner_spec(spec).chdir == "/srv"
