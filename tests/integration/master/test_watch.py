@@ -229,3 +229,13 @@ def test_pidfile_of_a_daemon_causes_no_restart(masters):
         run = client.status()["app"].run
         client.stop("app")
     assert run == 1
+
+
+def test_pidfile_that_is_watched_by_name_causes_a_restart(masters):
+    smart = daemon("db", "pidfile = {T}/db.pid\ndaemonize = true")
+    masters.start(SETTLE + smart + daemon("app", "watch = db.pid"))
+    with connect(masters) as client:
+        run = client.status()["app"].run
+        client.restart("db")
+        client.wait("app", past={"app": run}, timeout=DEADLINE)
+        client.stop("db")
