@@ -495,8 +495,9 @@ def describe_error(error: BaseException, timeout: Ns) -> str:
         return "server requires TLS; use an https:// URL"
     if text:
         return text
-    # The detail of these errors is the repr of another exception.
-    if isinstance(error, ConnectionFailedError | requests.ConnectionError):
+    # Its detail is the repr of an exception. ConnectionFailedError may also be a server's answer.
+    is_closed = any(isinstance(item, requests.ConnectionError) for item in causes)
+    if is_closed or (isinstance(error, ConnectionFailedError) and not detail):
         return "connection closed by the server"
     return f"server error: {detail}" if detail else "invalid etcd response"
 
