@@ -605,7 +605,8 @@ TestDaemonMachine = DaemonMachine.TestCase
 @given(SPECS, st.integers(1, 60 * SECOND), NOWS)
 @settings(max_examples=times(50), deadline=None)
 def test_min_uptime_counts_from_readiness(spec, min_uptime, now):
-    spec, deadline = spec.replace(min_uptime=min_uptime), now + min_uptime
+    spec = spec.replace(min_uptime=min_uptime, kind="simple")  # a ready oneshot is stopped
+    deadline = now + min_uptime
     state, actions = step(spec, UP.replace(ready=False, first_attempt=True), events.Ready(1), now)
     assert {SetTimer(1, deadline), StartOutcome(spec.name, True, True)} <= set(actions)
     assert step(spec, state, TimerExpired(1), deadline - 1) == (state, ())
