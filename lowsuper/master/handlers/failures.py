@@ -137,7 +137,7 @@ class FailureReporter:
                 "spec": to_plain(spec),
                 "failed": output.failed.save(),
                 "pid": output.pid,
-                "stopped": output.stopped and output.stopped.save(),
+                "stopped": None if output.stopped is None else output.stopped.save(),
             }
         refusals = {name: text for name, text in self._refusals.items() if name in specs}
         return {"runs": runs, "refusals": refusals}
