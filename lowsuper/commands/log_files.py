@@ -7,32 +7,33 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial
 from glob import glob
 
-from lowsuper.check.file_tree import UNKNOWN, FileTree
 from lowsuper.client.discovery import INSTANCE_VARIABLE
 from lowsuper.commands.log_history import LocalReader
+from lowsuper.config.instance import options
 from lowsuper.config.read.files import load_config
 from lowsuper.control.discovery import SOCKET_VARIABLE, find_project_file
 from lowsuper.control.protocol import SCHEMA, RequestError, resolve_names
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.linux.paths.safepath import canonical_path, locate_file
 from lowsuper.log.route import is_master_output
-from lowsuper.log.stored import StoredFiles, open_regular
+from lowsuper.log.stored import StoredFiles
 from lowsuper.log.streams import stderr_spec
 from lowsuper.log.tail import name_destination, open_file
 from lowsuper.process.user import find_host_uid, resolve_daemon, resolve_master
-lazy from lowsuper.check.jail_tree import build_jail_tree
 lazy from lowsuper.client.daemon import Fields
+lazy from lowsuper.commands.log_jail import JailFiles, open_jailed_log
 lazy from lowsuper.commands.subcommands import Invocation
-lazy from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.config.advice.diagnostics import format_problem
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import ConfigProblem
 lazy from lowsuper.log.search import Reader
 lazy from lowsuper.process.plan import UserIdentity
 
 SYSTEM_FILES = "/etc/lowsuper/{}.ini"  # those of the systemd unit
+NOT_RUN = "/OUTPUT-OF-A-COMMAND"  # valid as a path, a program or any text
 IN_MEMORY = "the output was only in memory"
 
 
@@ -57,13 +58,14 @@ class ConfiguredLogs:
     def __init__(self, path: str, words: tuple[str, ...]) -> None:
         """Read the file, and select daemons as a master would, or raise LowsuperError."""
         self.path = path
-        self._spec = load_config(
-            [path], os.environ, runs_commands=False, reads_streams=False, is_quiet=True
-        )
-        self._daemons = _select(self._spec, words)
+        self._spec, self._errors = _load(path)
+        try:
+            self._daemons = _select(self._spec, words)
+        except RequestError as error:
+            lines = [error.message, *map(format_problem, self._errors)]
+            raise LowsuperError("\n".join(lines)) from None
         jail = self._spec.jail
-        self._jail = jail if jail is not None and jail.has_separate_root else None
-        self._tree = None if self._jail is None else _model_jail(self._spec, self._jail)
+        self._jail = JailFiles(self._spec, jail) if jail and jail.has_separate_root else None
         self._remarks: dict[str, list[str]] = {}  # the daemons to which each applies
         self.has_failed = False  # a file exists, but cannot be read
 
@@ -92,17 +94,16 @@ class ConfiguredLogs:
 
     def describe(self) -> list[str]:
         """Say what has become of the output that `list_parts` did not find in its own file."""
-        return [f"{', '.join(dict.fromkeys(x))}: {text}" for text, x in self._remarks.items()]
+        remarks = [f"{', '.join(dict.fromkeys(x))}: {text}" for text, x in self._remarks.items()]
+        return [*map(format_problem, self._errors), *remarks]
 
     def _locate(self, daemon: DaemonSpec) -> tuple[str, StoredFiles | None, str]:
         """Return the path and files of `daemon.log` if it has any, and a remark on them."""
         log = daemon.log
         if log is not None and log.kind == "file":
-            if self._tree is not None:
-                return self._locate_in_jail(self._tree, log.path)
-            path = locate_file(os.path.join(self._spec.chdir or "", log.path))
-            uid = _find_uid(lambda: resolve_daemon(daemon, self._spec), daemon)
-            return canonical_path(path), StoredFiles(path, partial(open_file, uid=uid)), ""
+            return self._locate_file(os.path.join(self._spec.chdir or "", log.path), daemon)
+        if any(x.daemon in ("", daemon.name) and "log" in x.origin.key for x in self._errors):
+            return "", None, "its log is unknown because of that error"
         if is_master_output(log):
             for path in self._list_master_files():
                 uid = _find_uid(lambda: resolve_master(self._spec), daemon.replace(image=None))
@@ -126,18 +127,59 @@ class ConfiguredLogs:
         paths = (*late, *filter(None, (spec.daemonize, spec.logto)))
         return filter(os.path.isfile, map(locate_file, paths))
 
-    def _locate_in_jail(self, tree: FileTree, path: str) -> tuple[str, StoredFiles | None, str]:
-        """Like `_locate`. The result has no link, and none that appears later is followed."""
-        inner = tree.resolve(os.path.normpath(os.path.join("/", self._spec.chdir or "", path)))
-        mount_point, source = tree.find_mount(inner)
-        is_overlay = self._jail is not None and self._jail.overlay and mount_point == "/"
-        if is_overlay or not (source.host and source.has_files):
-            return "", None, f"{inner} was only in the jail's memory or temporary files"
-        host = tree.locate(inner)
-        return host, StoredFiles(host, open_regular), ""
+    def _locate_file(self, path: str, daemon: DaemonSpec) -> tuple[str, StoredFiles | None, str]:
+        """Like `_locate`, for a log at this path."""
+        if NOT_RUN in path:
+            return "", None, "the log's path comes from a command, which logs does not run"
+        if self._jail is None:
+            path = locate_file(path)
+            uid = _find_uid(lambda: resolve_daemon(daemon, self._spec), daemon)
+            return canonical_path(path), StoredFiles(path, partial(open_file, uid=uid)), ""
+        inner = self._jail.resolve(path)
+        if host := self._jail.locate(inner):
+            return host, StoredFiles(host, open_jailed_log), ""
+        return "", None, f"{inner} was only in the jail's memory or temporary files"
+
+
+def _load(path: str) -> tuple[MasterSpec, list[ConfigProblem]]:
+    """Return a configuration and its errors, which may well be why no master is running."""
+    errors = []
+    try:
+        # A boot, unlike a check, would replace each daemon that it cannot start with a stub.
+        spec = load_config(
+            [path],
+            os.environ,
+            runs_commands=False,
+            skipped_output=NOT_RUN,
+            reads_streams=False,
+            is_quiet=True,
+            is_check=True,
+        )
+    except ConfigError as error:
+        errors = [_blame_command(each) for each in error.problems if each.is_error]
+        # Without its jail, a path would name a file of the host.
+        if error.spec is None or any(map(_concerns_jail, errors)):
+            raise LowsuperError("\n".join(map(format_problem, errors))) from None
+        spec = error.spec
+    if spec.jail is not None and NOT_RUN in (spec.jail.root or ""):
+        raise LowsuperError("the jail's root comes from a command, which logs does not run")
+    return spec, errors
+
+
+def _blame_command(problem: ConfigProblem) -> ConfigProblem:
+    """Explain the error that `NOT_RUN` causes as the text of an included file."""
+    if problem.origin.file.startswith("exec://"):
+        return problem.replace(reason="logs does not run this command", advice="")
+    return problem
+
+
+def _concerns_jail(problem: ConfigProblem) -> bool:
+    row = None if problem.daemon else options.find_row(problem.origin.key)
+    return row is not None and row.target == options.JAIL
 
 
 def _select(spec: MasterSpec, words: tuple[str, ...]) -> dict[str, DaemonSpec]:
+    """Return the daemons that the user's words name, or raise RequestError."""
     specs = {each.name: each for each in spec.daemons}
     steps = resolve_names(words or ("*",), specs)
     try:
@@ -145,20 +187,6 @@ def _select(spec: MasterSpec, words: tuple[str, ...]) -> dict[str, DaemonSpec]:
             next(steps)
     except StopIteration as stop:
         return {name: specs[name] for name in stop.value}
-    except RequestError as error:
-        raise LowsuperError(error.message) from None
-
-
-def _model_jail(spec: MasterSpec, jail: JailSpec) -> FileTree:
-    host = FileTree()
-    tree, _ = build_jail_tree(spec, host)
-    if tree is None:  # as with an image, of which only the mounted directories last
-        tree = host.copy()
-        tree.mount("/", UNKNOWN)
-        for bind in jail.keeps:
-            with suppress(OSError):
-                tree.mount(bind.target, host.find(bind.source), host)
-    return tree
 
 
 def _find_uid(resolve: Callable[[], UserIdentity | None], daemon: DaemonSpec) -> int:

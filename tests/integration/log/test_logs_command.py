@@ -10,7 +10,7 @@ import subprocess
 import pytest
 
 from tests.support.live.logs import daemon, logs
-from tests.support.masters import Master, wait_text
+from tests.support.masters import Master, needs_root, wait_text
 from tests.support.polling import wait_until
 
 HEAD = "[lowsuper]\nstate-dir = {T}/state\n"
@@ -111,6 +111,45 @@ def test_without_a_master_links_resolve_inside_the_jail(masters, tmp_path):
     (inner / "file.1").symlink_to(tmp_path / "file")
     path = masters.write(f"{HEAD}namespace = {root}\n" + daemon("true", "log = /web.log"))
     assert logs(masters, "--instance", str(path), "web").stdout == "inside\n"
+
+
+@pytest.mark.parametrize(
+    "line", ["env = A=@(exec://touch {T}/ran)", "env = A=$(NOT_SET)", "env = A=@(gone)", "typo = 1"]
+)
+def test_without_a_master_no_other_key_hides_a_log(masters, tmp_path, line):
+    path = masters.write(f"{HEAD}edition = 2\n" + daemon("true", f"log = web.log\n{line}"))
+    (tmp_path / "web.log").write_text("kept\n")
+    result = logs(masters, "--instance", str(path), "web")
+    assert (result.returncode, result.stdout) == (0, "kept\n")
+    assert not (tmp_path / "ran").exists()
+
+
+@needs_root
+@pytest.mark.parametrize("make_link", [os.symlink, os.link])
+def test_without_a_master_a_jailed_user_gains_nothing_by_a_link(masters, tmp_path, make_link):
+    home = tmp_path / "root/home"
+    (home / "release").mkdir(parents=True)
+    (home / "current").symlink_to("release")
+    for each in (home, home / "release", home / "current"):
+        os.lchown(each, 1000, 1000)
+    (home / "release/web.log.1").write_text("kept\n")
+    text = daemon("true", "log = /home/current/web.log")
+    path = str(masters.write(f"{HEAD}namespace = {home.parent}\n{text}"))
+    assert logs(masters, "--instance", path, "web").stdout == "kept\n"
+    secret = home.parent / "secret"
+    secret.write_text("secret\n")
+    make_link(secret if make_link is os.link else "/secret", home / "release/web.log")
+    result = logs(masters, "--instance", path, "web")
+    assert (result.returncode, result.stdout) == (1, "")
+
+
+def test_without_a_master_the_volume_of_an_image_is_read(masters, tmp_path):
+    volume = tmp_path / "volumes/night/.jail/var_my%5Fapp"
+    volume.mkdir(parents=True)
+    (volume / "web.log").write_text("kept\n")
+    options = "instance = night\nimage-dir = {T}\nnamespace-image = oci:/gone\n"
+    path = masters.write(HEAD + options + daemon("true", "log = /var/my_app/web.log"))
+    assert logs(masters, "--instance", str(path), "web").stdout == "kept\n"
 
 
 @pytest.mark.parametrize("line", ["env = A=@(-)", "env = A=@(/dev/stdin)", "ini = -"])
