@@ -52,6 +52,15 @@ class Pager(Operator):
     def sleeps(self, _):
         return "yes" if self.next_review is None else "no"
 
+    def sleeps_for(self, _):
+        return f"{round((self.next_review - self.host.time) / SECOND / 10) * 10}s"
+
+    def recreate_jail(self, _):
+        told = self.ledger.list_told()
+        self.ledger = ProblemLedger()
+        self.ledger.inherit(told, self.host.time)
+        self.next_review = self.host.time
+
     def reexec(self, text):
         saved = json.loads(json.dumps(self.ledger.save_state()))
         self.ledger = ProblemLedger()

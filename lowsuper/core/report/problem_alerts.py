@@ -6,7 +6,7 @@ those of `core.daemon.commands`. Times are CLOCK_MONOTONIC.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.report.evidence import NO_SYMPTOMS
@@ -37,7 +37,7 @@ _REPORTED_BY = {
 
 _EXPECTED_WITHIN = 60 * SECOND  # after such an alert
 _FAR_FUTURE = 365 * 24 * 3600 * SECOND
-_FORESEEN_INTERVAL = 2 * SECOND
+_MAX_FORESEEN = 32  # a master that awaits more subjects is busy, and just looks again
 _MIN_REVIEW_DELAY = SECOND // 2
 _REVIEW_DELAY_PER_DAEMON = SECOND // 200  # a review visits every daemon
 
@@ -63,6 +63,16 @@ class ProblemLedger:
         for each in _REPORTED_BY.get(reason, ()):
             self._expected[subject, each] = now + _EXPECTED_WITHIN
 
+    def list_told(self) -> frozenset[str]:
+        """Return the problems that need no further alert, for `inherit` in a recreated jail."""
+        keys = self._alerted | self._expected.keys()
+        return frozenset(f"{reason} {subject}" for subject, reason in keys)
+
+    def inherit(self, told: Iterable[str], now: Ns) -> None:
+        """Take over the result of `list_told`, since these problems may outlast a jail."""
+        for reason, _, subject in (each.partition(" ") for each in told):
+            self._expected[subject, reason] = now + _EXPECTED_WITHIN
+
     def review(self, facts: Facts, now: Ns) -> tuple[list[Problem], Ns | None]:
         """Return the problems whose alert is due, and when to review them if nothing happens."""
         for name in _list_inherited_failures(facts):
@@ -70,9 +80,8 @@ class ProblemLedger:
         present = _index(find_problems(facts, now).problems)
         due = self._update(present.keys(), now)
         times = [since + ALERT_AFTER for since in self._waiting.values()]
-        # No event marks the moment at which a daemon or a device runs out of time.
-        if _index(find_problems(facts, now + _FAR_FUTURE).problems).keys() - present.keys():
-            times.append(now + _FORESEEN_INTERVAL + review_delay(len(facts.spec.daemons)))
+        if (begins_at := _foresee(facts, now, present.keys())) is not None:
+            times.append(begins_at)
         return [present[key] for key in due], min(times, default=None)
 
     def _update(self, present: Iterable[Key], now: Ns) -> list[Key]:
@@ -112,6 +121,29 @@ class ProblemLedger:
 
 def _index(problems: Iterable[Problem]) -> dict[Key, Problem]:
     return {(x.subject, x.reason): x for x in problems if x.reason not in SILENT_REASONS}
+
+
+def _foresee(facts: Facts, now: Ns, present: Set[Key]) -> Ns | None:
+    """Return when the next problem will have begun if nothing happens, to within a second.
+
+    No event marks the moment at which a daemon or a device runs out of time.
+    """
+
+    def find_new(after: Ns, names: set[str] | None) -> set[Key]:
+        return _index(find_problems(facts, now + after, names).problems).keys() - present
+
+    subjects = {subject for subject, _ in find_new(_FAR_FUTURE, None)}
+    if not subjects:
+        return None
+    if len(subjects) > _MAX_FORESEEN:
+        return now + SECOND + review_delay(len(facts.spec.daemons))
+    early, late = 0, SECOND
+    while late < _FAR_FUTURE and not find_new(late, subjects):
+        early, late = late, 2 * late
+    while late - early > SECOND:
+        middle = (early + late) // 2
+        early, late = (early, middle) if find_new(middle, subjects) else (middle, late)
+    return now + late
 
 
 def _list_inherited_failures(facts: Facts) -> list[str]:
