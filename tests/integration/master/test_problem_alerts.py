@@ -84,17 +84,16 @@ def test_lost_output_of_a_jail_alerts(masters, begin, tmp_path, option):
     logs = tmp_path / "logs"
     logs.mkdir()
     head = HEAD.replace("{T}", "") + f"namespace = {root}\nlogto = {logs}/log\n{option}"
+    head += "log-mkdir = false\n"  # or the reload would end the loss
     begin(head + "[daemon:web]\ncommand = while echo a line; do sleep 0.1; done\n")
     wait_until(lambda: (logs / "log").exists() and "a line" in (logs / "log").read_text())
     (logs / "log").unlink()
     logs.rmdir()
-    logs.touch()  # or the reload would create the directory
     wait_alerts(root / "alerts", "/output")
     assert masters.run("reload").returncode == 0
     wait_until(lambda: "output" in masters.run("is-healthy").stdout)
     assert masters.run("signal", "STOP", "web").returncode == 0  # its alert follows any repetition
     wait_alerts(root / "alerts", "/output", "web/stuck")
     assert masters.run("signal", "CONT", "web").returncode == 0
-    logs.unlink()
     logs.mkdir()
     wait_until(lambda: masters.run("is-healthy").returncode == 0)
