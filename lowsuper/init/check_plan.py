@@ -2,6 +2,12 @@
 
 A disk's own check is each fsck key that names only that disk, or else `fsck -p DEVICE` if fstab
 asks for it. Any other key can count against a disk, but never for it.
+
+A key that names no file system, or several, fails `lowsuper check` but still runs at boot. Its
+failure counts against each disk that it may have meant, until a later key of that disk passes; if
+it reported no damage, fstab's check suffices. Bind mounts and overlays share their disk's state.
+fstab's check skips a write-protected disk. A reboot request is obeyed, except for a data disk or a
+background check.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The lack of a file system's signature proves nothing: a disk that has lost its first erase block can
 still be repaired. This code runs in a job; see `init.jobs`.
+
+All devices of --roots must be present. The command does not run if it names another block device
+that is not blank, and neither the key's device nor a partition of it.
 """
 
 from __future__ import annotations

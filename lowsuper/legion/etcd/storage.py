@@ -1,6 +1,9 @@
 """Pure functions that watch over etcd's database, which grows with each renewal of the lord key.
 
 lowsuper never compacts it, because other users of the cluster may need the history.
+
+With a TTL of 15 seconds, it grows by about 12 MB a day. One compaction ends the warning, but not
+the growth. Once a full database accepts writes again, the nodes elect a lord without a restart.
 """
 
 from __future__ import annotations
