@@ -1,4 +1,9 @@
-"""Follows a stalled start until its alert is due; see `core.daemon.commands.is_stuck_alert_due`."""
+"""Follows a stalled start until its alert is due; see `core.daemon.commands.is_stuck_alert_due`.
+
+That takes 60 seconds, or 10 if a soft mount has timed out. `on-failure` then runs, if necessary in
+/. `on_failure` is skipped if the daemon's directory, root, mounts, envfiles or credentials are on
+the share.
+"""
 
 from __future__ import annotations
 
