@@ -2,6 +2,8 @@
 
 A master retries such a probe beyond `start_timeout`, so that a broken probe stops no daemon. A run
 has nothing to keep alive yet, and would wait forever.
+
+A run gives up once `start_timeout` has passed and no oneshot can still build the program.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ checks from delaying it forever, they are skipped when they explain all recent a
 
 The sockets are briefly unobserved during a sample, a reload and a re-exec. A master that is
 suspended at such a moment misses every connection, so a long-overdue sample counts as activity.
+
+The stop can be 25% late, or about 50% with a health check, and waits for a start or deployment.
+Without `start_timeout`, however, an idle daemon that never becomes ready is stopped.
 """
 
 from __future__ import annotations
