@@ -1,4 +1,7 @@
-"""The wait of the foreground process of `daemonize2`, which asks the master what is pending."""
+"""The wait of the foreground process of `daemonize2`, which asks the master what is pending.
+
+It names the daemons that it has waited 5 seconds for, or has given up on.
+"""
 
 from __future__ import annotations
 
