@@ -1,4 +1,8 @@
-"""Read each override of `client.overrides` in the edition of its daemon's file."""
+"""Read each override of `client.overrides` in the edition of its daemon's file.
+
+The values have no comments. In a dictionary, a path object or edition 1, `$PATH` and `%(daemon)`
+are literal; `env_expand` still expands variables.
+"""
 
 from __future__ import annotations
 
