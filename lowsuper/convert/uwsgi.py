@@ -13,6 +13,9 @@ overlap on a reload, and exits on a reload with an invalid file. It accepts any 
 pidfile, and starts a second copy after a deleted pidfile or a second master. It reads `exit:5` as
 0, recreates a crashed jail at once, and leaves that jail's mount points behind. It ignores the
 legion key of attach-daemon2, and depends on the order of legion options.
+
+A smart daemon gets `stop_group = false`, so that a worker can finish its task. Magic variables such
+as `%n` are replaced by their values.
 """
 
 from __future__ import annotations

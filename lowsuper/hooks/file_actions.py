@@ -2,6 +2,10 @@
 
 An unresponsive file server, a FIFO without a reader or a failed disk can block these calls forever,
 so the master never makes them itself: see `process.worker`.
+
+No action truncates the master's open log, whether it is named as /dev/stderr or by its path.
+
+Unlike in uWSGI, a bind mount needs no remount for ro, nosuid, nodev and noexec.
 """
 
 from __future__ import annotations

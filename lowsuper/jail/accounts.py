@@ -1,4 +1,8 @@
-"""Decide whether a jailed master may learn the users that were added after its start."""
+"""Decide whether a jailed master may learn the users that were added after its start.
+
+`apply` and `exec --user` find new users only if root alone can modify both files, even with a
+daemon's `caps`, and never in an image.
+"""
 
 from __future__ import annotations
 

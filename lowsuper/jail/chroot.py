@@ -5,6 +5,8 @@ uWSGI, mounts never reach the host: a jail with a new root gets a mount namespac
 with a PID namespace, which needs a matching /proc.
 
 A namespace type that the jail creates is never joined.
+
+With `unshare = pid`, the master itself is PID 1, also unlike in uWSGI.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 That is so in a container, and in a shutdown of the system. systemd sends the same signal for that
 as for a stop of the unit, which smart daemons must survive, so the master has to ask it.
+
+With a pod's shareProcessNamespace, the master cannot tell that its exit ends the container. It
+leaves smart daemons to be killed, and takes the SIGTERM after a hook's shutdown as a request to
+kill all others.
 """
 
 from __future__ import annotations

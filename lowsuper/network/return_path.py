@@ -7,6 +7,8 @@ delivers all marked packets locally. No other traffic is affected, even if it us
 That rule must precede those of the members, such as a VPN. It cannot have a fixed low priority:
 a rule that names none gets the number below the first rule's, and at 0 their order is reversed.
 A member's new rule thus comes first for a moment, in which pasta can reset a busy connection.
+
+A daemon's own rule at priority 0 would still come first.
 """
 
 from __future__ import annotations

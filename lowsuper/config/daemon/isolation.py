@@ -1,4 +1,9 @@
-"""Parsers for a daemon's resource limits, capabilities, namespaces and mounts."""
+"""Parsers for a daemon's resource limits, capabilities, namespaces and mounts.
+
+The target of a mount cannot be /, and the suffix `:rw` has no effect.
+
+Capabilities are separated by commas, semicolons or spaces.
+"""
 
 from __future__ import annotations
 

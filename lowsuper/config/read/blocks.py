@@ -2,6 +2,15 @@
 
 As in uWSGI, a loop repeats each line individually and blocks do not nest. Unlike in uWSGI, a
 condition is evaluated only once, at the opening line.
+
+An unreadable file of `for-readline` is an error, except in edition 1. Without a match, an existing
+path such as `site [old]/a.ini` stands for itself in `for-glob`.
+
+The path of a loop or conditional can use earlier placeholders and `$(NAME)`. Substitution must not
+change the result of `if-env` or `if-opt`.
+
+`if-reload` also holds for `diff`. The master keeps its privileges, control socket, log and
+pidfiles.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The rules of `convert --tests` that concern all services together."""
+"""The rules of `convert --tests` that concern all services together.
+
+The well-known servers need no `ports` or `expose` unless they have a command. `start_timeout` is as
+long as Docker would wait for the health check, plus time to create the data. A service whose host
+port is taken is commented out, unless another service uses it. `${NAME-x}` stays a variable too,
+and an empty value then gives the default.
+"""
 
 from __future__ import annotations
 

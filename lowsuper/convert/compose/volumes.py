@@ -1,4 +1,7 @@
-"""The volumes of a whole Compose project: their definitions, and their directories."""
+"""The volumes of a whole Compose project: their definitions, and their directories.
+
+A volume whose `driver_opts` is a plain bind uses that directory, with `:copy` if it is empty.
+"""
 
 from __future__ import annotations
 

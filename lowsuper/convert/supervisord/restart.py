@@ -1,4 +1,8 @@
-"""The restart policy of a supervisord program."""
+"""The restart policy of a supervisord program.
+
+For a daemon to give up, the interval of `max_restarts` must be long enough for that many failed
+starts and their delays.
+"""
 
 from __future__ import annotations
 

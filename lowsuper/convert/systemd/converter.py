@@ -1,4 +1,10 @@
-"""Converter for systemd `.service` units and their `.timer` or `.socket` units."""
+"""Converter for systemd `.service` units and their `.timer` or `.socket` units.
+
+Output goes to the master's output by default, and with `inherit`.
+
+A job gets `stop_leftovers`, unless systemd would let its processes live. The restart of a
+socket-activated service need not wait for a connection.
+"""
 
 from __future__ import annotations
 

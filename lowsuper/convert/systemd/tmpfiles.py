@@ -2,6 +2,9 @@
 
 They are created by a command whose failure is only logged. A `mkdirs` hook would change an existing
 directory, and stop a master without root, although the daemon may not need the directory at all.
+
+This is done for a unit in a system directory, and covers only the directories of its Debian
+package, name or PIDFile.
 """
 
 from __future__ import annotations

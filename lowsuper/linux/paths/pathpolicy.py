@@ -3,6 +3,10 @@
 `csrc/common/pathpolicy.c` implements the policy, for the master as well as for the helper. Every
 function takes one of the uses that `core.spec.paths` defines. `process.exposure` uses `guard` to
 name the exposed directories, in which a link of root's may be that of a container's root.
+
+A mount point behind a link must be in a directory that the link's user can modify, and so must the
+source of a mount that root can write to. In a directory such as /tmp, a link cannot lead to a file
+that root has created. Permissions include ACLs.
 """
 
 from __future__ import annotations
