@@ -167,7 +167,8 @@ def site(masters, tmp_path):
 
 def test_stack_serves_transfers_while_a_port_is_added_and_the_master_is_reexecuted(site):
     guide = (ROOT / "docs/containers.rst").read_text()
-    block = guide.partition("[lowsuper]\n")[2].partition("\n.. code-block")[0]
+    stack = guide.partition("write shop.ini")[2]
+    block = stack.partition("[lowsuper]\n")[2].partition("\n.. code-block")[0]
     text = textwrap.dedent(block).replace("/srv", "{T}")
     router = site.add_router()
     site.run("image", "pull", site.write(text), timeout=300)
