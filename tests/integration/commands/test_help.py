@@ -58,6 +58,7 @@ def test_guide_is_found_in_the_prefix_of_the_package(capfd, monkeypatch, tmp_pat
     assert f"{pages}/workstation.rst" in run_cli(capfd, "help", "workstation")[1]
     assert str(pages) not in run_cli(capfd, "help", "ready", "status")[1]
     assert "integration-tests.rst" in run_cli(capfd, "help", "pytest")[1], "although it is missing"
+    assert "vagrant-tests.rst" in run_cli(capfd, "help", "vagrant")[1]
 
 
 def test_every_key_and_option_has_an_entry():

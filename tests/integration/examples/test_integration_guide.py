@@ -1,4 +1,4 @@
-"""The commands in the guide "Integration tests" work, with a real sshd in place of Vagrant."""
+"""The commands in the two guides on integration tests work. A real sshd stands in for Vagrant."""
 
 from __future__ import annotations
 
@@ -62,12 +62,20 @@ print("reached", select.select(servers, [], [])[0][0].accept()[0].recv(5))
 @pytest.mark.slow
 @needs_root
 def test_guide(tmp_path):
-    check_requirements()
     find_program("redis-server")
     find_program("mariadb-install-db")
+    with IsolatedShell(tmp_path, {}) as shell:
+        shell.run_guide("integration-tests.rst", timeout=120)
+
+
+@pytest.mark.slow
+@needs_root
+def test_vagrant_guide(tmp_path):
+    check_requirements()
+    find_program("redis-server")
     with IsolatedShell(tmp_path, {"LOWSUPER": str(ROOT)}) as shell:
         shell.check(Step(SETUP))
-        shell.run_guide("integration-tests.rst", timeout=120)
+        shell.run_guide("vagrant-tests.rst", timeout=120)
         shell.check(Step("lowsuper run -q services.ini -- lowsuper is-healthy", "...healthy..."))
 
 
