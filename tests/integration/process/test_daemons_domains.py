@@ -345,7 +345,9 @@ def test_shutdown_removes_the_cgroups_that_it_passed_to_the_guard(masters, guard
     guard = master.guard()
     with suspended(guard):
         master.signal(signal.SIGTERM)
-        master.wait_event("ShutdownStarted", count=2)
+        master.wait_event(
+            "DaemonStopping", name="first"
+        )  # only a stopped run's cgroup is passed on
         os.killpg(first, signal.SIGKILL)
         master.wait_event("DaemonStopped", name="first", pid=first, status=killed(signal.SIGKILL))
         assert list(instance.glob("dumb/first.*"))
