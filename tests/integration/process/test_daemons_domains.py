@@ -345,9 +345,7 @@ def test_shutdown_removes_the_cgroups_that_it_passed_to_the_guard(masters, guard
     guard = master.guard()
     with suspended(guard):
         master.signal(signal.SIGTERM)
-        master.wait_event(
-            "DaemonStopping", name="first"
-        )  # only a stopped run's cgroup is passed on
+        master.wait_event("DaemonStopping", name="first")  # the guard gets no crashed run
         os.killpg(first, signal.SIGKILL)
         master.wait_event("DaemonStopped", name="first", pid=first, status=killed(signal.SIGKILL))
         assert list(instance.glob("dumb/first.*"))
