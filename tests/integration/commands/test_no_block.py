@@ -43,3 +43,15 @@ def test_change_behind_a_slow_one_is_queued_and_then_made(masters, verb):
     assert run(masters, verb, "--no-block")[0] == 0
     (masters.directory / "go").touch()
     wait_file(masters.directory / "added")
+
+
+@pytest.mark.parametrize("verb", ["apply", "reload"])
+def test_queued_change_fails_for_an_invalid_file(masters, verb):
+    masters.start(WEB.replace("stop_command", "post_stop").replace("; kill $MAINPID", ""))
+    assert run(masters, "reload", "--no-block")[0] == 0
+    wait_file(masters.directory / "began")
+    masters.write(f"{WEB}min_uptme = 1\n")
+    result = run(masters, verb, "--no-block")
+    (masters.directory / "go").touch()
+    assert result[0] == 1
+    assert "min_uptme" in str(result)
