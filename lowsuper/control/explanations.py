@@ -66,15 +66,22 @@ def explain_next_action(
             "so no other node runs the daemon"
         )
     if missing and may_start and isinstance(state, Down | Backoff):
-        names = " and ".join(name for name, _ in missing)
-        reason = "; ".join(f"{name}: {description}" for name, description in missing)
-        verb = "are" if len(missing) > 1 else "is"
-        return f"starts when {names} {verb} ready ({reason}){legion_note}"
+        return _explain_wait(spec, missing) + legion_note
     if next_run and may_start and is_idle:
         return f"next run at {next_run}; use lowsuper start to run it now"
     if standby_reason and is_idle and (has_resigned or not held):
         return standby_reason
     return _explain_state(spec, state, now, legion_note, waiting=waiting, held=held)
+
+
+def _explain_wait(spec: DaemonSpec, missing: Sequence[tuple[str, str]]) -> str:
+    names = " and ".join(name for name, _ in missing)
+    reason = "; ".join(f"{name}: {description}" for name, description in missing)
+    dependencies = {*spec.requires, *spec.wants, *spec.after}
+    if dependencies.isdisjoint(name for name, _ in missing):  # such as one that must exit
+        return f"waits for {names} ({reason})"
+    verb = "are" if len(missing) > 1 else "is"
+    return f"starts when {names} {verb} ready ({reason})"
 
 
 def _explain_state(  # noqa: C901, PLR0911, PLR0912  # one case per state
