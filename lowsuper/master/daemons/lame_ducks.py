@@ -3,6 +3,9 @@
 Such a process, a lame duck, may answer the final check of a trial; see `deploy.trials`. One that
 has closed the socket cannot. But a worker that finishes a long request often keeps the socket open
 without accepting, so the master connects a few times, and checks who gets the connections.
+
+Without `listen` or the right to trace the process, or if the socket has a backlog or
+TCP_DEFER_ACCEPT, the master cannot tell, and waits up to 30 seconds.
 """
 
 from __future__ import annotations

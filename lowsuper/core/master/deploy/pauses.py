@@ -3,6 +3,9 @@
 A server that exits soon after its trial looks like a batch worker. With a long `backoff`, it could
 leave no replica running, so `apply` keeps the last replica of the old release for a while. A real
 batch worker gives itself away, because its old release pauses too.
+
+A pausing replica is awaited only if no other on the new release serves, and its `backoff` is at
+most 30 seconds. With a longer one, `apply` fails if a pause ends before the proof is complete.
 """
 
 from __future__ import annotations
