@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from lowsuper.control.disabled_record import find_record
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.linux.paths import staging
 from lowsuper.master.release_record import load_known
 from lowsuper.process.release import list_links
@@ -22,21 +22,47 @@ lazy from lowsuper.core.spec.model import MasterSpec
 lazy from lowsuper.master.config_loader import ConfigLoader
 
 
+def load_previous(loader: ConfigLoader, error: ConfigError) -> MasterSpec:
+    """Return the previous release's configuration after an error in that of an unfinished one.
+
+    `avoid_interrupted` must follow, because only a configuration leads to the closed marks.
+
+    Raises:
+        ConfigError: `error`, if there is no such configuration.
+    """
+    if follow_open(_list_input_marks(loader, error.unread), {}):
+        loader.follows_marks = True
+        with suppress(LowsuperError):
+            return loader.load()
+    raise error
+
+
 def avoid_interrupted(spec: MasterSpec, loader: ConfigLoader, lock: InstanceLock) -> MasterSpec:
     """Return the configuration with which a master starts. It may be in the release itself."""
-    marks = list(list_marks(spec))
+    marks = {*staging.interrupted, *list_marks(spec), *_list_input_marks(loader)}
     if not marks:
         return spec
+    staging.interrupted.clear()  # `load_previous` has taken every mark for open
     identity = None if spec.jail is not None else resolve_master(spec)
     name = lock.persistent_name(spec, loader.start_directory, loader.arguments)
     record = find_record(spec, name, None if identity is None else identity.uid)
-    if not follow_open(marks, load_known(record)):
-        return spec
-    with suppress(LowsuperError):
-        return loader.load()
-    # The files no longer suit the previous release, and an untried one is better than none.
-    staging.interrupted.update(dict.fromkeys(marks, False))
-    return loader.load()
+    is_previous = loader.follows_marks
+    if follow_open(marks, load_known(record)):
+        loader.follows_marks = True
+        with suppress(LowsuperError):
+            previous = loader.load()
+            if previous.daemons:  # standard input cannot be read twice
+                return previous
+        # The files no longer suit the previous release, and an untried one is better than none.
+        staging.interrupted.update(dict.fromkeys(staging.interrupted, False))
+        loader.guard_paths(spec)
+    return loader.load() if is_previous else spec
+
+
+def _list_input_marks(loader: ConfigLoader, unread: Iterable[str] = ()) -> Iterator[str]:
+    """Yield the token of each marked link through which the configuration was read."""
+    for path in (*(each.path for each in loader.inputs), *unread):
+        yield from staging.list_marks_on(path)
 
 
 def list_marks(spec: MasterSpec) -> Iterator[str]:

@@ -126,7 +126,8 @@ class ReleaseLedger:
         described: list[ReleaseStatus] = []
         for link, history in self._supervisor.evidence.releases.items():
             entry = self._store.known.get(link, KnownRelease())
-            previous = entry.previous if entry.accepted == history[-1].new else entry.accepted
+            has_moved = entry.accepted != history[-1].new and not self._supervisor.spec.ahead
+            previous = entry.accepted if has_moved else entry.previous
             token = self._open.get(link)
             described.append(
                 {

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 from binascii import crc32
+from collections.abc import Iterator
 from contextlib import suppress
 from stat import S_ISLNK, S_ISVTX
 
@@ -55,6 +56,18 @@ def find_mark(link: str) -> str:
     """Return the token of the mark beside a link, or "" if it has none that could replace it."""
     token = derive_token(link)
     return token if token and _could_replace(_locate(link, token), link) else ""
+
+
+def list_marks_on(path: str, aliases_left: int = MAX_ALIASES) -> Iterator[str]:
+    """Yield the tokens of the marks that `redirect` could follow on an absolute path."""
+    entry = "/"
+    for name in path.split("/"):
+        parent = entry
+        entry = os.path.join(parent, name)
+        if token := find_mark(entry):
+            yield token
+        elif aliases_left and (target := _read_own_link(entry)):
+            yield from list_marks_on(os.path.join(parent, target), aliases_left - 1)
 
 
 def _locate(link: str, token: str) -> str:

@@ -119,6 +119,9 @@ def test_release_that_passes_without_its_client_stays(site, options):
     site.start(options)
     assert site.summarize() == ("v2", False)
     assert [x["previous"] for x in site.status()["releases"]] == [f"{site.srv}/v1"]
+    header, *rows = site.masters.run("status").stdout.splitlines()
+    assert "v1" in header
+    assert [row.split()[0] for row in rows] == ["migrate", "web"]
 
 
 def test_configuration_comes_from_the_previous_release_until_another_attempt(site):
@@ -127,11 +130,25 @@ def test_configuration_comes_from_the_previous_release_until_another_attempt(sit
         text = DAEMONS.replace("{T}", str(site.masters.directory))
         (site.srv / name / "site.ini").write_text(f"{text}env = FILE={name}\n")
     site.start("ini = {T}/srv/current/site.ini", "")
+    assert site.masters.run("exec", "web", "--", "printenv", "FILE").stdout == "v1\n"
     assert site.masters.run("reexec").returncode == 0
     assert site.masters.run("apply").returncode == 0
     assert site.masters.run("exec", "web", "--", "printenv", "FILE").stdout == "v1\n"
     site.deploy("v2")
     assert site.summarize() == ("v2", False)
+
+
+@pytest.mark.parametrize("text", [None, "", "[daemon:"], ids=["deleted", "empty", "invalid"])
+def test_previous_release_runs_if_the_new_one_has_no_usable_configuration(site, text):
+    site.interrupt()
+    (site.srv / "v1/site.ini").write_text(DAEMONS.replace("{T}", str(site.masters.directory)))
+    if text is None:
+        shutil.rmtree(site.srv / "v2")
+    else:
+        (site.srv / "v2/site.ini").write_text(text)
+    site.start("ini = {T}/srv/current/site.ini", "")
+    assert site.summarize() == ("v1", True)
+    site.deploy("v1")
 
 
 def test_previous_release_starts_although_its_migration_refuses_the_schema(site):
