@@ -33,6 +33,7 @@ class _Reader:
 
     def __init__(self, sources: Collection[Source]) -> None:
         self.sources = sources
+        self.index = -1  # in `MergedJobs`
         self.is_over = False  # it ends once it has caught up
         self.wake: Callable[[], None] = lambda: None
 
@@ -78,7 +79,7 @@ class FollowedLogs:
             if self._has_reloaded:
                 self._has_reloaded = False
                 yield from self._review()
-            if self._started:
+            while self._started:
                 yield from self._follow_started()
 
     def _list_daemons(self) -> list[DaemonSpec]:
@@ -104,9 +105,11 @@ class FollowedLogs:
         for spec in started:
             if ring := self._rings.get(spec.name):
                 ring.wake()  # the logger may have created the buffer again
-        yield from self._follow(started, reports_errors=True)
+        yield from self._follow(started, reports_errors=True, have_started=True)
 
-    def _follow(self, daemons: Sequence[DaemonSpec], *, reports_errors: bool) -> Iterator[bytes]:
+    def _follow(
+        self, daemons: Sequence[DaemonSpec], *, reports_errors: bool, have_started: bool = False
+    ) -> Iterator[bytes]:
         """Begin to follow the logs of the selected daemons, unless they are followed already."""
         files: dict[Source, DaemonSpec] = {}
         for number, daemon in enumerate(daemons, 1):
@@ -119,7 +122,9 @@ class FollowedLogs:
             identity = self._output.identify(spec)
             source = owner.name, identity
             self._in_use.add(source)
-            if source in self._readers:
+            if reader := self._readers.get(source):
+                if have_started:  # the last run may have written to another log until now
+                    self._jobs.put_last(reader.index, owner.name)
                 continue
             if logs_to_file(spec):
                 files[source] = spec
@@ -146,7 +151,7 @@ class FollowedLogs:
             if name in self._rings:
                 self._end(self._rings[name])
             self._rings[name] = reader
-        self._jobs.add([name], partial(self._read_buffer, spec, reader))
+        reader.index = self._jobs.add([name], partial(self._read_buffer, spec, reader))
 
     def _read_buffer(
         self, spec: DaemonSpec, reader: _Reader, wake: Callable[[], None]
@@ -166,7 +171,7 @@ class FollowedLogs:
         job = self._output.follow_files(
             files.values(), self._request, self._connection, lambda: reader.is_over
         )
-        self._jobs.add([name for name, _ in files], lambda _: job, is_polled=True)
+        reader.index = self._jobs.add([name for name, _ in files], lambda _: job, is_polled=True)
 
     def _end(self, reader: _Reader) -> None:
         reader.is_over = True

@@ -2,7 +2,8 @@
 
 A job yields chunks of a response, or a number such as PARK when it must wait. A chunk need not end
 with a line, so the jobs can take turns only at a newline: the client would otherwise get two JSON
-objects in one line.
+objects in one line. A daemon's lines stay in order when it changes its log, because the job of the
+new log waits until the daemon's other jobs have caught up.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from itertools import count
 
 from lowsuper.control.protocol import RequestError, error_response
 from lowsuper.control.server import PARK
+from lowsuper.control.worker import CAUGHT_UP
 lazy from lowsuper.control.server import ClientConnection, ResponseJob
 
 type JobFactory = Callable[[Callable[[], None]], ResponseJob]
@@ -31,14 +33,62 @@ class MergedJobs:
         self._indexes = count()
         self._due = set[int]()  # the indexes of the jobs that may have output
         self._polled = set[int]()  # of those that read from a worker, which wakes the connection
+        self._by_name: dict[str, set[int]] = {}  # of each daemon's jobs, of which some have ended
+        self._awaited: dict[int, set[int]] = {}  # of those that must catch up before a job goes on
 
-    def add(self, names: list[str], create: JobFactory, *, is_polled: bool = False) -> None:
-        """Add the job of some daemons. A polled job is resumed whenever the connection is."""
+    def add(self, names: list[str], create: JobFactory, *, is_polled: bool = False) -> int:
+        """Add the job of some daemons, and return its index.
+
+        A polled job is resumed whenever the connection is.
+        """
         index = next(self._indexes)
-        self._jobs[index] = _align(names, create(partial(self._resume, index)))
+        job = self._detect_catch_up(index, create(partial(self._resume, index)))
+        self._jobs[index] = self._hold(index, _align(names, job))
         self._due.add(index)
         if is_polled:
             self._polled.add(index)
+        for name in names:
+            self.put_last(index, name)
+        return index
+
+    def put_last(self, index: int, name: str) -> None:
+        """Hold a job's output until the other jobs of a daemon have caught up."""
+        others = {each for each in self._by_name.get(name, ()) if each in self._jobs} - {index}
+        self._by_name[name] = others | {index}
+        if others and index in self._jobs:
+            self._release(index)  # so that jobs never wait for each other
+            self._awaited.setdefault(index, set()).update(others)
+            self._due |= others
+
+    def _release(self, index: int) -> None:
+        """Let no job wait for this one any longer."""
+        for waiter, awaited in [*self._awaited.items()]:
+            awaited.discard(index)
+            if not awaited:
+                del self._awaited[waiter]
+                self._due.add(waiter)
+
+    def _detect_catch_up(self, index: int, job: ResponseJob) -> ResponseJob:
+        has_caught_up = index not in self._polled
+        for chunk in job:
+            if isinstance(chunk, int):
+                if has_caught_up:
+                    self._release(index)
+                yield chunk
+                continue
+            if chunk and index in self._polled:
+                has_caught_up = chunk.endswith(CAUGHT_UP)
+            yield chunk.replace(CAUGHT_UP, b"")
+
+    def _hold(self, index: int, job: ResponseJob) -> ResponseJob:
+        """Wait before a line. The job has opened its log by then, so it misses nothing."""
+        is_partial = False
+        for chunk in job:
+            if isinstance(chunk, bytes):
+                while index in self._awaited and not is_partial:
+                    yield PARK
+                is_partial = not chunk.endswith(b"\n")
+            yield chunk
 
     def _resume(self, index: int) -> None:
         self._due.add(index)
@@ -82,6 +132,7 @@ class MergedJobs:
                 return
         del self._jobs[index]
         self._polled.discard(index)
+        self._release(index)
         self._due.add(index)  # lets `run` notice the end before it waits
 
 

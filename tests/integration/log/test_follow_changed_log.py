@@ -30,6 +30,24 @@ def test_follower_moves_to_the_new_log(masters, old, new):
         read_until(follower, "two")
 
 
+@pytest.mark.parametrize(("old", "new"), [("first", "second"), ("first", "buffer")])
+def test_follower_that_is_behind_finishes_the_old_log_first(masters, tmp_path, old, new):
+    masters.start(DAEMON + LOGS[old])
+    with Client(socket_of(masters)) as follower, Client(socket_of(masters)) as client:
+        if "one" not in follower.done("logs", name="d", follow=True)["lines"]:
+            read_until(follower, "one")
+        backlog = [f"{number:0100}" for number in range(30_000)]
+        with (tmp_path / old).open("a") as log:
+            log.writelines(f"{line}\n" for line in backlog)
+        masters.write(DAEMON.replace("echo one", "echo two") + LOGS[new])
+        client.done("apply")
+        wait_until(lambda: "two" in client.done("logs", name="d")["lines"])
+        lines = []
+        while "two" not in lines[-10:]:
+            lines += follower.next()["lines"]
+    assert lines.index("two") == len(backlog)
+
+
 def test_follower_says_that_it_shows_only_the_end_of_the_new_log(masters, tmp_path):
     masters.start(DAEMON + LOGS["first"])
     follower = masters.launch("logs", "-f", "-n", "3", "d")
