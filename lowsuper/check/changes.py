@@ -1,4 +1,10 @@
-"""Decide which problems of a new configuration stop a reload, and which are worth a warning."""
+"""Decide which problems of a new configuration stop a reload, and which are worth a warning.
+
+A new error, or any missing program or file, is refused in a ready daemon that would stop, in a
+dependency that must start first, and in its replacement. Replicas and `overlap` daemons are exempt,
+because an old process keeps serving. `apply` also refuses a new error in the master's options or
+startup hooks.
+"""
 
 from __future__ import annotations
 

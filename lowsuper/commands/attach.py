@@ -1,4 +1,7 @@
-"""The `attach` subcommand: send standard input to a daemon and show its output."""
+"""The `attach` subcommand: send standard input to a daemon and show its output.
+
+It fails if the daemon's exit cuts piped input off.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Check the names of `--only`, which belongs to the command line and is no key of a file."""
+"""Check the names of `--only`, which belongs to the command line and is no key of a file.
+
+The choice also covers daemons that are added later. The others must still be valid. Their `listen`
+sockets are opened at their first start, unless the master changes its user.
+"""
 
 from __future__ import annotations
 

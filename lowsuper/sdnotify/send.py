@@ -2,6 +2,10 @@
 
 This is used only if NOTIFY_SOCKET is set; daemons and hooks never inherit that value. Sending never
 blocks: messages are queued and retried.
+
+RELOADING=1 and READY=1 surround even a rejected reload. A shutdown sends STOPPING=1, and
+EXIT_STATUS from PID 1. The event loop sends WATCHDOG=1 twice per interval, and MAINPID follows a
+fork into the background.
 """
 
 from __future__ import annotations

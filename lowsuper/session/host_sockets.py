@@ -4,6 +4,10 @@ The kernel lists only the name that a socket was bound to. That name may be rela
 container, and the file may have been renamed or be mounted in a second place. The search therefore
 covers the directory of each name, under every path that leads to it. A server outside this PID and
 network namespace is in no list, so the search also covers the places where clients would find it.
+
+A socket that the kernel does not list is hidden only from the command, and only if it is in /run or
+/tmp, is mounted, or a variable names it or its directory. The user's own sockets directly in /tmp
+or the working directory count as stale unless a variable names them.
 """
 
 from __future__ import annotations
