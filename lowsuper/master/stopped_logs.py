@@ -11,7 +11,7 @@ lazy from lowsuper.master.context import MasterContext
 
 TIMER = "stopped logs"
 RETRY_DELAY = SECOND // 4
-MAX_ATTEMPTS = 8  # a relay needs a moment to exit, but kept processes may write for ever
+MAX_ATTEMPTS = 8  # a relay needs a moment to exit, but another writer may stay for ever
 
 
 class StoppedLogs:
@@ -23,6 +23,7 @@ class StoppedLogs:
         self._pending: set[str] = set()
         self._failures: dict[str, int] = {}  # of the daemons that wait for `TIMER`
         self._stopped: tuple[str, ...] = ()  # by an operator, as last seen
+        self._with_kept: set[str] = set()  # their kept processes still write to the log
 
     def on_state_change(self, name: str, state: State) -> None:
         """Record the end of a daemon's run."""
@@ -36,8 +37,17 @@ class StoppedLogs:
         if master.manually_stopped is not self._stopped:  # this changes no state of an idle daemon
             self._pending.update(set(master.manually_stopped).difference(self._stopped))
             self._stopped = master.manually_stopped
+        if not (self._pending or self._with_kept):
+            return
+        with_kept = {each.name for each in master.kept}
+        self._pending |= self._with_kept - with_kept
+        self._with_kept &= with_kept
         while self._pending and master.phase not in (STOPPING, ENDED):
             name = self._pending.pop()
+            if name in with_kept:
+                self._with_kept.add(name)
+                self._failures.pop(name, None)
+                continue
             failures = self._failures.pop(name, 0) + 1
             is_open = self._is_stopped(name) and not self._close(name)
             if is_open and failures < MAX_ATTEMPTS:
