@@ -1,7 +1,4 @@
-"""The `attach` subcommand: send standard input to a daemon and show its output.
-
-It fails if the daemon's exit cuts piped input off.
-"""
+"""The `attach` subcommand: send standard input to a daemon and show its output."""
 
 from __future__ import annotations
 

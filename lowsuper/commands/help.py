@@ -1,8 +1,4 @@
-"""`lowsuper help NAME`: print the entry for a setting or command, name a guide, or search.
-
-A search that finds no exact entry lists the related ones and exits with 1. Appliances and the
-bundle have no guides.
-"""
+"""`lowsuper help NAME`: print the entry for a setting or command, name a guide, or search."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The wait of the foreground process of `daemonize2`, which asks the master what is pending.
-
-It names the daemons that it has waited 5 seconds for, or has given up on.
-"""
+"""The wait of the foreground process of `daemonize2`, which asks the master what is pending."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """`lowsuper status` and `lowsuper list`: show the daemons of all matching masters.
 
-A daemon's problems are in its row. On a terminal, a last line counts all problems; elsewhere, those
-without a row go to standard error. Without a terminal, `--watch` prints each changed table.
+Without a terminal, `--watch` prints each changed table.
 """
 
 from __future__ import annotations

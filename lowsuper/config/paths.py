@@ -1,8 +1,4 @@
-"""List the paths of a configuration, with the uses that the tables declare for them.
-
-If the master's directory is replaced, the probes and commands of a running daemon stay where that
-run began.
-"""
+"""List the paths of a configuration, with the uses that the tables declare for them."""
 
 from __future__ import annotations
 

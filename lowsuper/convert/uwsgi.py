@@ -6,14 +6,6 @@ gets its own section, and application server options are removed.
 uWSGI keeps running during and after the migration, so the result must not use its files or
 addresses.
 
-lowsuper-uwsgi(7) lists the differences that affect a migration. In an adopted daemon of smart-
-attach-daemon2, uWSGI's wrapper shell is the main process until the first restart. uWSGI 2.0 also
-notices an exit only after 1 or 2 seconds, never resets the restart delay, lets old and new daemons
-overlap on a reload, and exits on a reload with an invalid file. It accepts any live process in a
-pidfile, and starts a second copy after a deleted pidfile or a second master. It reads `exit:5` as
-0, recreates a crashed jail at once, and leaves that jail's mount points behind. It ignores the
-legion key of attach-daemon2, and depends on the order of legion options.
-
 A smart daemon gets `stop_group = false`, so that a worker can finish its task. Magic variables such
 as `%n` are replaced by their values.
 """

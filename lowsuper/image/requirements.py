@@ -1,11 +1,4 @@
-"""What an ordinary user needs to run images. A start, `check` and `doctor` share these tests.
-
-Without root, /sys is the host's, a Unix socket of `listen` stays the user's, and `file:` probes
-poll. lowsuper removes the run directory itself, and `prune` prints how to delete a kept or
-abandoned one.
-
-The master, its other daemons and the command of `run` stay outside the user namespace.
-"""
+"""What an ordinary user needs to run images. A start, `check` and `doctor` share these tests."""
 
 from __future__ import annotations
 

@@ -5,11 +5,8 @@ access a disk run as jobs, and `init.hotplug` takes over those that do not finis
 
 The configuration is read twice: first to mount the disks, and again for the files on them. If the
 second reading has no `link` key, as on a blank disk, those of the first apply, so that the device
-stays reachable. If a static address replaces DHCP, dhcp-INTERFACE remains for its dependents; from
-the next boot it does nothing, and is ready once the address is set. When the carrier returns, a
-DHCP client drops an address that no server confirms within about 30 seconds. After a failed start
-without a fallback configuration, `disk_timeout` does not apply. After an emergency shell, only the
-steps that are unfinished or have changed run again.
+stays reachable. After an emergency shell, only the steps that are unfinished or have changed run
+again.
 """
 
 from __future__ import annotations

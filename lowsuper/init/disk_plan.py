@@ -1,9 +1,6 @@
 """Decides when a file system is mounted, and what its state is. Nothing here does any I/O.
 
 The same rules apply during the boot and to disks that appear later.
-
-The file system of a removed disk is detached, except for Btrfs and FUSE. A failed mount is retried
-when its medium or network changes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Sets up the disks and network interfaces that appear after the boot steps have run."""
+"""Sets up the disks and network interfaces that appear after the boot steps have run.
+
+When the carrier returns, a DHCP client drops an address that no server confirms within about 30
+seconds.
+"""
 
 from __future__ import annotations
 

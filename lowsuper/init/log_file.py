@@ -1,8 +1,4 @@
-"""Lets the system's master run without its log file, which may be on a damaged disk.
-
-/dev/kmsg needs no disk, but the kernel limits its rate and refuses writes of more than about 1000
-bytes.
-"""
+"""Lets the system's master run without its log file, which may be on a damaged disk."""
 
 from __future__ import annotations
 

@@ -1,11 +1,4 @@
-"""Uses the boot record of a system with A/B roots; see UPDATES in lowsuper-init(8).
-
-The initramfs executes the selected root's /sbin/lowsuper-init with --root=a or --root=b. A boot of
-a confirmed root counts as failed if it ends before the master is started, or in a reboot by --on-
-crash or --start-timeout; later power cuts, panics and watchdog resets do not count. From the third
-such boot, each is followed by the previous root. If that is unhealthy too, `update-root confirm`
-fails without a reboot, because no working root remains.
-"""
+"""Uses the boot record of a system with A/B roots; see UPDATES in lowsuper-init(8)."""
 
 from __future__ import annotations
 

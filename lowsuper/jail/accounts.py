@@ -1,8 +1,4 @@
-"""Decide whether a jailed master may learn the users that were added after its start.
-
-`apply` and `exec --user` find new users only if root alone can modify both files, even with a
-daemon's `caps`, and never in an image.
-"""
+"""Decide whether a jailed master may learn the users that were added after its start."""
 
 from __future__ import annotations
 

@@ -2,9 +2,6 @@
 
 Root needs no capability to open those, so limiting its capabilities is not enough. All functions
 run in the jail's first process after the change of root, and work without mount_setattr(2).
-
-The links and sockets that the jail's /dev has at the start, such as /dev/log, remain, and so do
-mounts on shm, mqueue and hugepages.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decide whether a running jail can take a new configuration. Nothing here does any I/O.
 
-A new jail is also needed for another cgroup controller, and for a port or state directory that the
-jailed master may not create.
+A new jail is needed for a change of the jail's options, hooks or user, for another cgroup
+controller, and for a port or state directory that the jailed master may not create.
 """
 
 from __future__ import annotations

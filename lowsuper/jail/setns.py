@@ -8,8 +8,6 @@ Received data is untrusted. Each descriptor is verified to be a namespace withou
 file, which could be on an unresponsive file system.
 
 Excluding `pid` from the socket also excludes `pid_for_children`.
-
-A master that joins does not inherit the other master's `chroot`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""A test run and another master of the same configuration, which no lock keeps apart.
-
-They refuse to share a volume. A command from outside reaches the run only if no other master has
-that name or file.
-"""
+"""A test run and another master of the same configuration, which no lock keeps apart."""
 
 from __future__ import annotations
 

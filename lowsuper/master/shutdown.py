@@ -1,9 +1,4 @@
-"""A full shutdown, which also stops the smart daemons that normally outlive the master.
-
-A master's exit ends a container if it is PID 1, or the oldest child of a PID 1 that is tini,
-docker-init, dumb-init, catatonit, podman-init or lowsuper-init in container mode. After a second
-request, the waiting smart daemons get their normal stop, in a jail for at most 10 seconds.
-"""
+"""A full shutdown, which also stops the smart daemons that normally outlive the master."""
 
 from __future__ import annotations
 

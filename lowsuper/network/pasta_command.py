@@ -1,7 +1,4 @@
-"""Build the pasta(1) command for a jail or private network, and check what it needs.
-
-pasta is restarted if it exits, or if the host gets a new name server on a loopback address.
-"""
+"""Build the pasta(1) command for a jail or private network, and check what it needs."""
 
 from __future__ import annotations
 

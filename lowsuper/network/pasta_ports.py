@@ -3,9 +3,6 @@
 pasta cannot change its ports, and a restart would cut the outbound connections of all members.
 A firewall rule inside could not tell the clients that pasta passes through lo from members. The
 port's socket on the host therefore gets a filter that discards everything; see socket(7).
-
-With `auto_revert`, the previous ports return if the new ones cannot be published, or their daemon
-is reverted. If the same `apply` gave another member a new one, all stay as in the file.
 """
 
 from __future__ import annotations

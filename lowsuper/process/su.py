@@ -1,8 +1,6 @@
 """Find the programs that su(1) or runuser(1) runs for a daemon, and signal them directly.
 
 These two kill their child two seconds after they get a stop signal, whatever `stop_timeout` says.
-
-If a script around them has a trap or other running programs, they get the signal themselves.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 
 `step` is pure and handles every event in every state. `session.front` performs the actions and
 supplies the events. The daemons are supervised by the master, a separate process.
-
-A failed or interrupted oneshot gives a nonzero status. Without `restart = never`, a failed one
-starts again just before `run` stops it.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 The browser takes such a server for the page's own (DNS rebinding), so CORS does not apply. Only
 the Host header gives the page away. Scrapers and proxies send any name there, so a browser is told
 from them by the headers that the Fetch standard forbids a page to set or remove.
-
-A proxy that sends `Connection: keep-alive` counts as a browser.
 """
 
 from __future__ import annotations

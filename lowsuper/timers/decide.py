@@ -2,8 +2,6 @@
 
 Calendar schedules use the wall clock, which can be set. Intervals use CLOCK_BOOTTIME, which cannot.
 Both advance during system suspend, so a daemon that missed runs is started once on resume.
-
-With `at` in a legion, all nodes choose the same jitter.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Parsers for a daemon's resource limits, capabilities, namespaces and mounts.
-
-The target of a mount cannot be /, and the suffix `:rw` has no effect.
-
-Capabilities are separated by commas, semicolons or spaces.
-"""
+"""Parsers for a daemon's resource limits, capabilities, namespaces and mounts."""
 
 from __future__ import annotations
 

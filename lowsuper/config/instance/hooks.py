@@ -2,6 +2,8 @@
 
 Arguments are separated by spaces, as in uWSGI. Unlike in uWSGI, they can be quoted, and syntax
 errors are reported at load time rather than when the hook runs.
+
+uWSGI reads an `exit` status of a single digit as 0. Here, `exit:5` exits with 5.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 As in uWSGI, magic variables are expanded in the raw text first, and a list repeats its key for each
 item. Values stay strings (`022` does not become 18). YAML merges and custom XML entities are not
 supported.
-
-JSON's null leaves a daemon key unset, but is 0 in an option, as in uWSGI. In XML, the `id`
-attribute gives the section name.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The restart policy of a supervisord program.
-
-For a daemon to give up, the interval of `max_restarts` must be long enough for that many failed
-starts and their delays.
-"""
+"""The restart policy of a supervisord program."""
 
 from __future__ import annotations
 

@@ -1,9 +1,6 @@
 """Builds the main process of a service that has none which lowsuper could follow.
 
 That is a shell. It runs the start command, and reports readiness on descriptor 9.
-
-For Type=forking without PIDFile, the shell fails when the last background process exits. With
-RemainAfterExit, it stays.
 """
 
 from __future__ import annotations

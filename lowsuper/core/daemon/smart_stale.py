@@ -2,9 +2,6 @@
 
 Pids repeat after a reboot and in a restarted container, so such a file proves no readiness. Its
 process may be serving all the same. The daemon is therefore Up, and only its readiness is delayed.
-
-The wait ends after 10 seconds or a shorter `start_timeout`. With `ns_pid`, each run gets the same
-pids, so the previous pidfile is accepted only once rewritten, or after `freq` or `start_timeout`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The default syntax of an `envfile`: the assignments of sh(1), without expansion.
-
-In lowsuper's own syntax, an unquoted value extends to the end of the line, including `#`, except in
-`NAME=word # comment`. Both cause a warning. CR also ends a line.
-"""
+"""The default syntax of an `envfile`: the assignments of sh(1), without expansion."""
 
 from __future__ import annotations
 

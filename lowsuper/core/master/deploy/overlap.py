@@ -7,9 +7,9 @@ so that NAME can start normally. The old instance keeps serving until a new one 
 An active run of a scheduled daemon is renamed in the same way when the next run is due, and is left
 to finish.
 
-Up to 100 such runs can be active. Another `apply` replaces an instance that is still on trial, even
-if the file is the same. After the trial, nothing returns to an old instance that drains. After a
-revert, the old instance stands in for NAME until it exits or the next deployment.
+Another `apply` replaces an instance that is still on trial, even if the file is the same. After the
+trial, nothing returns to an old instance that drains. After a revert, the old instance stands in
+for NAME until it exits or the next deployment.
 """
 
 from __future__ import annotations

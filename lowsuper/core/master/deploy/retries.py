@@ -3,9 +3,8 @@
 The operator may have repaired the cause, and the deployment would otherwise fail with the old
 error. The run counts as an automatic restart, so repeating `apply` cannot defeat `max_restarts`.
 
-A delay that can exceed 30 seconds may protect a rate limit, so `apply` fails instead. After a
-crash, a changed daemon waits for a retry only while a deployment waits for it too; an unchanged one
-waits only for the first attempt.
+After a crash, a changed daemon waits for a retry only while a deployment waits for it too; an
+unchanged one waits only for the first attempt.
 """
 
 from __future__ import annotations
