@@ -85,7 +85,7 @@ def _read_comparison(page: str) -> dict[str, dict[str, str]]:
     for line in match[3].splitlines():
         heading, value, *cells = re.split(" {2,}", line)
         label, _, unit = heading.rpartition(", ")
-        ratios = (cell.partition("(")[2].rstrip(")") for cell in cells)
+        ratios = (cell.partition("(")[2].replace(")", "x") for cell in cells)
         rows[label] = {subject: f"{value} {unit}", **dict(zip(peers, ratios, strict=True))}
     return rows
 

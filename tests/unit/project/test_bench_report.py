@@ -30,5 +30,5 @@ def test_summary_has_the_own_values_and_the_ratios_of_the_fully_measured_peers()
     after = report.replace_summary(README.read_text(), page).splitlines()
     head, *added = (line.split()[-3:] for line in after if line not in before and line[0] != "=")
     assert head == ["Measurement", "own", "peer"]
-    assert added == [["3", "ms", "1.5"], ["1", "ms", "0.25"], *[["3", "ms", "1.5"]] * 3]
+    assert added == [["3", "ms", "1.5x"], ["1", "ms", "0.25x"], *[["3", "ms", "1.5x"]] * 3]
     assert len(after) == len(before)
