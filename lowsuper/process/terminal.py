@@ -109,10 +109,11 @@ def list_children() -> list[int]:
 
 def _signal_group(pid: int, signal: int) -> None:
     # The pid cannot be reused before it is reaped. The child may not have created its group yet.
-    try:
-        os.killpg(pid, signal)
-    except ProcessLookupError:
-        os.kill(pid, signal)
+    with suppress(PermissionError):  # as after sudo; the command keeps running
+        try:
+            os.killpg(pid, signal)
+        except ProcessLookupError:
+            os.kill(pid, signal)
 
 
 def _send_status(channel: _socket.socket, text: str) -> None:
