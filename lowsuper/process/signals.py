@@ -191,6 +191,9 @@ def signal_members(
     `list_members` returns the domain's pids, with 0 for a process outside this pid namespace.
     By default, older processes come first, or a parent could replace a worker before its own signal
     arrives.
+
+    Raises:
+        KernelError: A process cannot be signalled. That keeps no other from its signal.
     """
     pids = [
         pid
@@ -198,8 +201,11 @@ def signal_members(
         if pid > 0 and (recipients is None or not recipients.has_received(pid))
     ]
     pids.sort(key=_start_order, reverse=not newest_first)
+    errors: list[KernelError] = []
     while pids:
-        _signal_batch(list_members, pids, signal)
+        errors += _signal_batch(list_members, pids, signal)
+    if errors:
+        raise errors[0]
 
 
 def _start_order(pid: int) -> tuple[int, int]:
@@ -209,9 +215,12 @@ def _start_order(pid: int) -> tuple[int, int]:
         return 0, pid  # it is signalled even if /proc hides it
 
 
-def _signal_batch(list_members: Callable[[], Iterable[int]], pids: list[int], signal: int) -> None:
-    """Signal one batch from the end of `pids` and remove it from the list."""
+def _signal_batch(
+    list_members: Callable[[], Iterable[int]], pids: list[int], signal: int
+) -> list[KernelError]:
+    """Signal one batch from the end of `pids`, remove it from the list and return the errors."""
     pidfds: dict[int, int] = {}
+    errors = []
     try:
         while pids and len(pidfds) < BATCH_SIZE:
             try:
@@ -226,9 +235,13 @@ def _signal_batch(list_members: Callable[[], Iterable[int]], pids: list[int], si
         members = set(list_members())
         for pid, pidfd in pidfds.items():
             if pid in members:
-                send_signal(pidfd, signal)
+                try:
+                    send_signal(pidfd, signal)
+                except KernelError as error:
+                    errors.append(error)
     finally:
         close_all(pidfds.values())
+    return errors
 
 
 def list_descendants(keeper_pid: int) -> list[int]:

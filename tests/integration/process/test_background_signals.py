@@ -3,9 +3,11 @@
 import os
 import signal
 import subprocess
+from errno import EPERM
 
 import pytest
 
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import pid_of
 from lowsuper.process import signals
 from tests.support.control import Client, socket_of
@@ -84,3 +86,23 @@ def test_older_processes_are_signalled_first(monkeypatch, step):
         pids = [os.getpid(), child.pid]
         signals.signal_members(lambda: pids[::step], 0, None)
     assert signalled == pids
+
+
+@pytest.mark.parametrize("batch_size", [1, 2])
+def test_a_process_of_another_user_keeps_no_other_from_its_signal(monkeypatch, batch_size):
+    """After sudo(8), an older member of the kill domain is out of an ordinary user's reach."""
+    send_signal = signals.send_signal
+
+    def deny_own_pid(pidfd, number):
+        if pid_of(pidfd) == os.getpid():
+            raise KernelError("pidfd_send_signal", EPERM)
+        return send_signal(pidfd, number)
+
+    monkeypatch.setattr(signals, "send_signal", deny_own_pid)
+    monkeypatch.setattr(signals, "BATCH_SIZE", batch_size)
+    with (
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child,
+        pytest.raises(KernelError) as raised,
+    ):
+        signals.signal_members(lambda: [os.getpid(), child.pid], signal.SIGKILL, None)
+    assert (child.returncode, raised.value.errno) == (-signal.SIGKILL, EPERM)
