@@ -398,9 +398,15 @@ class MasterCgroup:
         if spec.cgroup != self.path:
             advice = "a reload cannot change the master's cgroup; restart the master"
             raise KernelError("cgroup", EBUSY, spec.cgroup or self.path, advice)
-        if spec.cgroup_settings != self._settings:
+        if spec.cgroup_settings == self._settings:
+            return
+        try:
             self._set(spec.cgroup_settings)
-            self._settings = spec.cgroup_settings
+        except OSError:
+            with suppress(OSError):  # the settings before the faulty one have been written
+                self._set(self._settings)
+            raise
+        self._settings = spec.cgroup_settings
 
     def _set(self, settings: Sequence[CgroupSetting]) -> None:
         """Write cgroup settings, enabling controllers in the parent as needed."""

@@ -79,3 +79,18 @@ def test_setting_that_cannot_be_written_is_an_error_and_leaves_nothing(masters):
     master.wait_line(rf"cgroup cgroup\.max\.depth = many in {re.escape(str(place))}: Invalid arg")
     assert master.wait() == 125
     assert not place.exists()
+
+
+def test_refused_reload_restores_the_settings_of_the_masters_cgroup(masters):
+    need(has_cgroups(), "cgroup v2 that can be written")
+    place = own_cgroup() / masters.directory.name
+    common = f"cgroup = {place}\nattach-daemon = sleep 3600\n"
+    master = masters.start(f"{common}cgroup-opt = cgroup.max.descendants=90\n")
+    file = masters.write(
+        f"{common}cgroup-opt = cgroup.max.descendants=80\ncgroup-opt = cgroup.max.depth=many\n"
+    )
+    result = masters.run("reload", "--instance", file)
+    assert result.returncode == 1
+    assert "cgroup.max.depth" in result.stderr
+    assert (place / "cgroup.max.descendants").read_text() == "90\n"
+    assert master.stop() == 0
