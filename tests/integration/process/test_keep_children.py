@@ -154,6 +154,16 @@ def test_stop_kill_sends_no_stop_signal_but_runs_post_stop(masters):
     assert [x for x in ("asked", "saved", "over") if (masters.directory / x).exists()] == ["over"]
 
 
+def test_post_stop_gets_the_environment_of_the_kept_run(masters):
+    envfile = masters.directory / "env"
+    envfile.write_text("ZONE=old\n")
+    start(masters, f"{SSH}envfile = {envfile}\npost_stop = printenv ZONE >zone\n")
+    wait_jobs(masters, 1)
+    envfile.write_text("ZONE=new\n")
+    assert masters.run("stop", "ssh").returncode == 0
+    assert (masters.directory / "zone").read_text() == "old\n"
+
+
 @pytest.mark.parametrize("key", ["cgroup_memory_max = 1G", "type = oneshot", "pidfile = a"])
 def test_check_refuses_what_cannot_work(masters, key):
     done = masters.run("check", masters.write(f"{SSH}{key}\n"))
