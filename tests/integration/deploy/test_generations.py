@@ -41,6 +41,19 @@ def release(base, name, umask, keys=""):
     )
 
 
+def test_every_command_of_a_reverted_daemon_reads_its_own_envfile(masters):
+    base = masters.directory
+    report = f"printenv FILE >>{base}/files"
+    keys = f"auto_revert = true\npre_start = true\npre_start = {report}\nreload_command = +{report}"
+    masters.start(release(base, "old", "022", keys))
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        apply_badly(client, masters, release(base, "new", "022", keys))
+        client.wait("web", "ready", timeout=DEADLINE)
+    assert masters.run("reload", "web").returncode == 0
+    assert (base / "files").read_text().split() == ["old", "new", "old", "old"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["crash", "dependency", "restart", "reexec"])
 def test_skipped_replica_restarts_with_its_generation(masters, cause):
