@@ -16,7 +16,7 @@ from lowsuper.control.disabled_record import find_record
 from lowsuper.core.spec.model import MasterSpec
 from tests.support import control
 from tests.support.hosts.jails import make_root
-from tests.support.masters import DEADLINE, needs_root, wait_gone
+from tests.support.masters import DEADLINE, needs_root, wait_file, wait_gone
 from tests.support.shell import Shell
 
 STATE = "[uwsgi]\nstate-dir = {T}/state\n"
@@ -312,6 +312,23 @@ def test_record_of_a_jail_is_kept_outside(own_mounts, masters):
     ask(masters, "enable", "a")
     assert states(masters) == {"a": "running"}
     assert not list((masters.directory / "state").iterdir())
+
+
+@needs_root
+def test_request_that_an_ending_jail_refuses_changes_no_record(own_mounts, masters):
+    slow = "stop_command = touch {T}/stopping; exec sleep 1000\nstop_timeout = 1m"
+    master = masters.start(f"{STATE}unshare = uts\n{daemon('a')}{daemon('b', slow)}")
+    ask(masters, "disable", "a")
+    record = record_of(masters).read_text()
+    with connect(masters) as client:
+        client.request("reload", no_block=True)
+    wait_file(masters.directory / "stopping")
+    for verb, name in (("enable", "a"), ("disable", "b")):
+        with pytest.raises(ClientError):
+            ask(masters, verb, name)
+    assert masters.run("shutdown", "--kill").returncode == 0
+    master.wait()
+    assert record_of(masters).read_text() == record
 
 
 def test_run_neither_reads_nor_writes_the_record(masters):
