@@ -52,8 +52,6 @@ static void start_command(struct container_state *state, char **envp, const sigs
 	char **const argv = state->options->command;
 	int err;
 
-	/* If our parent ignored SIGCHLD, the kernel would discard the exit status. */
-	signal(SIGCHLD, SIG_DFL);
 	state->command = fork();
 	if (state->command < 0) {
 		log_line(STDERR_FILENO, "cannot fork: ", strerror(errno), NULL);
