@@ -143,7 +143,7 @@ static int reap(struct container_state *state)
 
 	while ((pid = waitpid(-1, &status, WNOHANG | WUNTRACED | __WALL)) > 0) {
 		if (pid != state->command) {
-			if (state->options->log_reaped)
+			if (state->options->log_reaped && !WIFSTOPPED(status))
 				log_line(STDERR_FILENO, "reaped pid ", format_number(pid), NULL);
 			continue;
 		}

@@ -172,6 +172,17 @@ def test_reaped_processes_are_reported(tool):
     assert re.search(r"(?i)reaped .*pid", run.stderr)
 
 
+@pytest.mark.parametrize("init_program", ["installed"], indirect=True)
+def test_stopped_orphan_is_reported_only_when_it_is_reaped(init_program):
+    script = (
+        "p=$(sleep 99 >&2 & echo $!); kill -STOP $p;"
+        " until grep -q stopped /proc/$p/status; do sleep 0.01; done"
+    )
+    command = [*WITHOUT_REBOOT, init_program, "-w", "--", "sh", "-c", script]
+    run = subprocess.run(command, check=True, capture_output=True, text=True)
+    assert run.stderr.count("reaped") == 1
+
+
 @pytest.mark.parametrize("place", [WITHOUT_REBOOT, NAMESPACE], ids=["below", "first"])
 def test_unknown_arguments_are_refused(tool, place):
     codes = {"lowsuper-init": 125, "tini": 1, "dumb-init": 1}
