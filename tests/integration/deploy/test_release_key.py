@@ -254,6 +254,13 @@ def test_diff_shows_exactly_the_errors_of_apply(masters):
         assert not new.exists()
 
 
+def test_job_of_a_rejected_release_is_reported_on_the_old_one(masters):
+    job = "[daemon:purge]\nrelease = current\ncommand = true\nevery = 1d\n"
+    with start(masters, f"{WEB}{job}"):
+        switch(masters, "v2", BAD)
+        assert apply_badly(masters)["result"] == {"old": ["web", "purge"]}
+
+
 def test_plan_of_a_new_job_and_of_a_removed_smart_daemon(masters):
     masters.allow_survivors()
     with start(masters, f"[daemon:cache]\n{SLEEP}pidfile = pid\ndaemonize = true\n") as client:
