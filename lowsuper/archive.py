@@ -74,6 +74,14 @@ class Archive:
             self.is_complete = False
         return code
 
+    def is_intact(self, name: str) -> bool:
+        """Return whether a module's code and source both have the recorded hashes."""
+        return bool(self._read_code(name)) and self._matches_source(name)
+
+    def accept(self, name: str) -> None:
+        """Note that another process has found a module intact."""
+        self._checked.add(name)
+
     def release_pages(self) -> None:
         """Remove the archive from the resident set, until it is read again."""
         release_pages(self._data)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing, suppress
 
 from lowsuper.jail.channel import receive, send
@@ -24,6 +24,7 @@ class OuterProcess:
         self._log_line = log_line
         self._pid = os.getpid()
         self._has_warned = False
+        self._worker: _socket.socket | None = None  # see `prepare_writer`
 
     @property
     def loss(self) -> Fault | None:
@@ -32,12 +33,12 @@ class OuterProcess:
 
     def has_same_files(self) -> bool:
         """Like the function in `master.file_versions`."""
-        fields, _ = self._request("files")
+        fields = self._request("files")
         return fields[:1] == ["1"]
 
     def list_changed_files(self) -> list[str]:
         """Return the changed configuration files, unless one of them is on a file server."""
-        fields, _ = self._request("files")
+        fields = self._request("files")
         return fields[1:]
 
     def confirm_offer(self) -> str:
@@ -45,13 +46,28 @@ class OuterProcess:
 
         There is no time limit, because a late response could still be either outcome.
         """
-        fields, _ = self._request("applied", self._channel.taken_offer, is_timed=False)
+        fields = self._request("applied", self._channel.taken_offer, is_timed=False)
         return fields[1] if fields else "the master outside the jail has not confirmed the change"
+
+    def prepare_writer(self) -> None:
+        """Have the worker for the next `start_writer` started now, until `release_worker`."""
+        with suppress(OSError):
+            self._worker = self._open("writer")
+
+    def release_worker(self) -> None:
+        """Let the worker of `prepare_writer` exit if it has not been needed."""
+        if self._worker is not None:
+            self._worker.close()
+            self._worker = None
 
     def start_writer(self, role: int, plan: SpawnPlan, name: str) -> int:
         """Return the channel of a new writer outside the jail, or -1; see `jail.writers`."""
         details = (str(role), name, *map(os.fsdecode, plan.programs))
-        _, fds = self._request("writer", details=details, fds=tuple(x.fd for x in plan.fds))
+        fds: list[int] = []
+        with suppress(OSError), closing(self._worker or self._open("writer")) as own:
+            self._worker = None
+            send(own, *details, fds=tuple(each.fd for each in plan.fds))
+            _, fds = _await_response(own, TIMEOUT)
         if fds:
             return move_high(fds[0])
         if not self._has_warned:
@@ -62,27 +78,30 @@ class OuterProcess:
             )
         return -1
 
-    def _request(
-        self,
-        *message: str,
-        details: Sequence[str] = (),
-        fds: tuple[int, ...] = (),
-        is_timed: bool = True,
-    ) -> tuple[list[str], list[int]]:
-        """Return the fields and descriptors of the response, which are empty after a failure."""
+    def _request(self, *message: str, is_timed: bool = True) -> list[str]:
+        """Return the fields of the response, which are empty after a failure."""
+        with suppress(OSError), closing(self._open(*message)) as own:
+            return _await_response(own, TIMEOUT if is_timed else None)[0]
+        return []
+
+    def _open(self, *message: str) -> _socket.socket:
+        """Send a request, and return the socket for its response, or raise OSError."""
         if os.getpid() != self._pid:
-            return [], []  # a worker has closed the channel
-        with suppress(OSError):
-            own, other = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
-            with closing(own):
-                with closing(other):
-                    if details:
-                        send(own, *details, fds=fds)
-                    self._channel.send(*message, fds=(other.fileno(),))
-                own.settimeout(TIMEOUT if is_timed else None)
-                response = receive(own)
-                own.settimeout(TIMEOUT)
-                with suppress(OSError):
-                    own.recv(1)  # end of file: the outer process has finished
-                return response
-        return [], []
+            raise BrokenPipeError  # a worker has closed the channel
+        own, other = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+        with closing(other):
+            try:
+                self._channel.send(*message, fds=(other.fileno(),))
+            except OSError:
+                own.close()
+                raise
+        return own
+
+
+def _await_response(own: _socket.socket, timeout: float | None) -> tuple[list[str], list[int]]:
+    own.settimeout(timeout)
+    response = receive(own)
+    own.settimeout(TIMEOUT)
+    with suppress(OSError):
+        own.recv(1)  # end of file: the outer process has finished
+    return response

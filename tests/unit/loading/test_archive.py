@@ -10,6 +10,7 @@ import pytest
 
 from lowsuper.archive import FILE_NAME, Archive, compile_package, pack
 from lowsuper.importer import Finder
+from lowsuper.linux.loading.shared_check import SharedCheck
 
 NAME = "lowsuper.one"
 
@@ -77,6 +78,21 @@ def test_later_change_does_not_affect_the_process(package, change):
     archive = open_archive(package)
     change(package)
     assert archive.read(NAME)
+
+
+def test_child_vouches_only_for_intact_modules(package, monkeypatch):
+    pids = []
+    fork = os.fork
+    monkeypatch.setattr(os, "fork", lambda: pids.append(fork()) or pids[0])
+    edit(package)
+    archive = Archive(str(package))
+    shared = SharedCheck(archive, archive.index)
+    os.waitpid(pids[0], 0)
+    read = []
+    monkeypatch.setattr(archive, "read", read.append)
+    for name in archive.index:
+        shared.check(name)
+    assert read == [NAME]
 
 
 def test_archive_without_sources_needs_none(package):
