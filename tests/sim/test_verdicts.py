@@ -14,6 +14,7 @@ from lowsuper.core.master.tickets import FRESH_TICKETS, MAX_TICKETS, Ticket, Tic
 from lowsuper.core.master.verdicts import MAX_RESTARTS, MAX_RETRIES, Goal
 from lowsuper.core.spec.values import Command
 from lowsuper.master.handlers.verdicts import VerdictDesk
+from tests.sim.clients import SUCCEEDED, Operator
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 from tests.support.pure.sim_setups import GOOD
 
@@ -273,3 +274,12 @@ def test_batch_fails_if_a_task_could_not_run():
         options={"exit_when_done": True},
     )
     assert office.world.code == 1
+
+
+def test_a_deferred_reload_does_not_get_the_answer_of_an_apply_that_goes_first():
+    operator = Operator()
+    for step in ("boot web: pre_start='sleep 20' (1s)", "reload (1s)", "apply tool (5s)"):
+        operator.play(step)
+    assert [each.answer for each in operator.requests] == ["", SUCCEEDED]
+    operator.play("wait")
+    assert [each.answer for each in operator.requests] == [SUCCEEDED, SUCCEEDED]
