@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 from lowsuper.control.protocol import ControlRequest, RequestError
 from lowsuper.control.server import PARK
@@ -149,6 +150,7 @@ class Master(scenario.Master):
         self.desk.reloads.on_log_event(event)
 
     def load_config(self, *, incremental):
+        self.desk.reloader = SimpleNamespace(applies=incremental)
         self.desk.reloads.on_loading()
         super().load_config(incremental=incremental)
 

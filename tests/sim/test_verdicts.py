@@ -283,3 +283,13 @@ def test_a_deferred_reload_does_not_get_the_answer_of_an_apply_that_goes_first()
     assert [each.answer for each in operator.requests] == ["", SUCCEEDED]
     operator.play("wait")
     assert [each.answer for each in operator.requests] == [SUCCEEDED, SUCCEEDED]
+
+
+def test_an_apply_that_is_deferred_with_a_reload_still_restarts_a_smart_daemon():
+    operator = Operator()
+    operator.play("boot master: exec-as-user='sleep 5'; db: pidfile=/db.pid")
+    for step in ("sighup (2s)", "apply db: v2 (0s)", "sighup"):
+        operator.play(step)
+    (request,) = operator.requests
+    assert request.answer == SUCCEEDED
+    assert [each.spec.command.argv[-1] for each in request.runs] == ["v2"]
