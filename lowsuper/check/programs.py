@@ -119,7 +119,8 @@ class Launcher(Record):
         elif not self.files.permits(file, os.R_OK, self.user):
             raise UnusableError(f"the script is not readable by {describe_user(self.user)}")
         elif head.startswith(b"#!"):
-            self._check_script(os.fsdecode(head[2:].partition(b"\n")[0]), depth)
+            text = head[2:].partition(b"\0")[0]  # the kernel reads no further
+            self._check_script(os.fsdecode(text.partition(b"\n")[0]), depth)
         elif self.script_shell and not (by_shell or depth):
             self._check_interpreter("shell", self.script_shell, depth)
         elif not by_shell:
@@ -127,9 +128,12 @@ class Launcher(Record):
             raise NoFormatError(reason, "add #!/bin/sh as the first line")
 
     def _check_script(self, line: str, depth: int) -> None:
-        if line.endswith("\r"):
+        words = line.split()
+        # Perl accepts a carriage return after its options, as in "#!/usr/bin/perl -w".
+        is_perl = len(words) > 1 and os.path.basename(words[0]).startswith("perl")
+        if line.endswith("\r") and not is_perl:
             raise UnusableError("the #! line ends in a carriage return (DOS line endings)")
-        if not (words := line.split()):
+        if not words:
             raise UnusableError("missing interpreter after #!")
         self._check_interpreter("interpreter", os.path.join(".", words[0]), depth)
         is_env = os.path.basename(words[0]) == "env" and len(words) == 2
