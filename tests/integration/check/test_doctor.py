@@ -311,6 +311,20 @@ def test_runtime_directory_that_is_read_only_is_reported():
 
 
 @needs_root
+@pytest.mark.parametrize("has_file", [False, True])
+def test_chosen_state_directory_replaces_the_default(tmp_path, has_file):
+    prefix = without("mount -t tmpfs -o ro none /run")
+    if has_file:
+        config = tmp_path / "app.ini"
+        daemon = f"[daemon:a]\ncommand = true\npidfile = {tmp_path}/a.pid\n"
+        config.write_text(f"[lowsuper]\nstate-dir = {tmp_path}/state\n{daemon}")
+        rows = doctor(config, prefix=prefix)[1]
+    else:
+        rows = doctor(prefix=(*prefix, "env", f"LOWSUPER_STATE_DIR={tmp_path}/state"))[1]
+    assert rows["state directory"]["state"] == "ok"
+
+
+@needs_root
 def test_hidepid_is_reported(tmp_path):
     script = "mount -t proc -o hidepid=2 proc /proc"
     assert "hidepid=" in doctor(prefix=without(script))[1]["/proc"]["seen"]
