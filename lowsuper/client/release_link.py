@@ -98,7 +98,12 @@ class ReleaseLink:
     def _bypass(self, path: str) -> str:
         """Return a path that does not pass through the link, which would then name itself."""
         target = os.path.join(self._parent, self.read() or self._name)
-        return _translate(path, {self.path: target}) or path
+        names = path.split("/")
+        for index, name in enumerate(names):
+            parent = "/".join(names[:index]) or "/"  # other links may lead to the link's directory
+            if name == self._name and self.resolve(parent) == self.resolve(self._parent):
+                return os.path.join(target, *names[index + 1 :])
+        return path
 
     def shorten(self, path: str) -> str:
         """Return a path relative to the link's directory, if it is below that."""

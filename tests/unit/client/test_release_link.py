@@ -56,6 +56,15 @@ def test_target(fields, directory, target):
         assert link.find_target(directory) == target
 
 
+@pytest.mark.parametrize("below", ["", "/web"])
+def test_link_never_names_itself_through_another_path(fields, tmp_path, below):
+    (tmp_path / "shop/releases/v1/web").mkdir()
+    (tmp_path / "alias").symlink_to("shop")
+    on_host = fields | {"link": f"{tmp_path}/shop/current", "mounts": {"/": "/"}}
+    with open_link(on_host) as link:
+        assert link.find_target(f"{tmp_path}/alias/current{below}") == f"releases/v1{below}"
+
+
 def test_master_that_ignores_the_request_is_refused(fields):
     with pytest.raises(ClientError) as caught, stage_release(fake_master({}), "releases/v2"):
         pass
