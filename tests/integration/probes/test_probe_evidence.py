@@ -273,6 +273,13 @@ def test_tab_in_the_output_of_a_probe_is_a_space(masters):
     master.wait_line("no database(?![?])")
 
 
+def test_probe_may_write_more_errors_than_a_pipe_holds(masters):
+    probe = "test -e tried && exit 1; touch tried; head -c 5000000 /dev/zero >&2"
+    masters.start(f"{SLEEPER}ready = exec:{probe}\n")
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+
+
 SPEC = DaemonSpec("web", Command("true", ("true",)), ConfigOrigin("f", 1, "command", "true"))
 
 
