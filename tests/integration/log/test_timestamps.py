@@ -52,6 +52,14 @@ def test_each_line_starts_with_the_time(open_masters, keys, probe):
     assert began - 0.001 <= datetime.fromisoformat(lines[0].split()[0]).timestamp() <= time.time()
 
 
+@pytest.mark.parametrize("keys", ["log = ring", "log = {T}/log\nlog_maxsize = 1M"])
+def test_probe_sees_the_time_that_the_program_has_written(open_masters, keys):
+    command = "echo 2001-01-01T00:00:00.000Z up; exec sleep 1000"
+    open_masters.start(stamped(daemon(command, f"{keys}\nready = log:^2001.*Z up$")))
+    with Client(socket_of(open_masters)) as client:
+        client.wait("ready", "web")
+
+
 @pytest.mark.usefixtures("writer")
 @pytest.mark.parametrize("end", ["", "\0\0", "\n"], ids=["cut", "zeros", "whole"])
 @pytest.mark.parametrize("keys", ["", "ready = log:first\nlog_stderr = null"])
