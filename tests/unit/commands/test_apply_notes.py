@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from unittest.mock import MagicMock
+
 import pytest
 
-from lowsuper.client import Daemon
+from lowsuper.client import ClientError, Daemon
 from lowsuper.commands import reload
 
 LINKED = {"reverts": True, "link": "/srv/current"}
@@ -39,3 +41,14 @@ def test_dependency_that_has_returned(failed):
     failure = {"failed": failed, "result": {"old": ["redis"]}}
     is_reverted = reload.is_reverted_edit(Daemon({"name": "redis"}), changes, failure)
     assert is_reverted == (failed == "valkey")
+
+
+def test_reload_needs_no_permission_for_its_preview():
+    call = MagicMock(names=(), **{"has.return_value": False})
+    master = call.connect().__enter__()
+    master.diff.return_value = master.used_variables = {}
+    master.status.side_effect = ClientError("not-permitted", "")
+    request = master.open_another().__enter__().request
+    request.return_value = {}
+    assert reload.reload(call) == 0
+    assert request.call_args.args == ("reload",)
