@@ -40,9 +40,9 @@ def build_with_files(
         _, problems = yield from _read_files(error.spec)
         raise ConfigError((*error.problems, *problems), error.spec) from None
     spec, problems = yield from _read_files(spec)
-    if problems:
+    if any(each.is_error for each in problems):
         raise ConfigError((*spec.notices, *problems), spec)
-    return spec
+    return spec.replace(notices=(*spec.notices, *problems))
 
 
 def _read_files(spec: MasterSpec) -> RequestGenerator[tuple[MasterSpec, list[ConfigProblem]]]:

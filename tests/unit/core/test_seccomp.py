@@ -11,7 +11,6 @@ from struct import unpack
 
 import pytest
 
-from lowsuper.config.daemon.seccomp import parse_calls
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec import syscalls
 from lowsuper.core.spec.jail import SECCOMP_IF_SUPPORTED
@@ -231,6 +230,7 @@ def test_file_named_strict_keeps_its_rules():
 
 
 def test_rule_that_cannot_take_effect_is_a_warning():
-    problems = []
-    parse_calls("@default\n-execve\n-ptrace\n", "calls", problems)
-    assert [(each.origin.line, each.is_error) for each in problems] == [(2, False)]
+    text = "[uwsgi]\nattach-daemon2 = cmd=y,seccomp=/calls\n"
+    spec = load_text(text, {"/calls": "@default\n-execve\n-ptrace\n"})
+    assert [(each.origin.line, each.is_error) for each in spec.notices] == [(2, False)]
+    assert "-ptrace" in spec.daemons[0].seccomp
