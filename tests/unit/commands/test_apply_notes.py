@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from lowsuper.client import ClientError, Daemon
-from lowsuper.commands import reload
+from lowsuper.commands import reload, watch
 
 LINKED = {"reverts": True, "link": "/srv/current"}
 
@@ -52,3 +52,14 @@ def test_reload_needs_no_permission_for_its_preview():
     request.return_value = {}
     assert reload.reload(call) == 0
     assert request.call_args.args == ("reload",)
+
+
+def test_watched_name_includes_the_old_instance_after_a_revert():
+    reverted = {"name": "web", "state": "stopped", "rollout": "failed"}
+    others = [{"name": "web~1", "state": "ready"}, {"name": "db", "state": "ready"}]
+    master = MagicMock()
+    master.request.side_effect = lambda _, names=None: {
+        "daemons": [reverted] if names else [reverted, *others]
+    }
+    watched = watch._WatchedMaster(MagicMock(names=("web",)), master, "")
+    assert [each["name"] for each in watched.response["daemons"]] == ["web", "web~1"]
