@@ -48,7 +48,7 @@ def build_with_files(
 def _read_files(spec: MasterSpec) -> RequestGenerator[tuple[MasterSpec, list[ConfigProblem]]]:
     """Read each seccomp policy file once; return the updated `spec` and any problems."""
     problems: list[ConfigProblem] = []
-    cache: dict[str, tuple[str, ...]] = {SECCOMP_OFF: (), SECCOMP_DEFAULT: ()}
+    cache: dict[str, tuple[str, ...]] = {SECCOMP_OFF: (), SECCOMP_DEFAULT: (), SECCOMP_STRICT: ()}
     daemons = []
     for daemon in spec.daemons:
         if daemon.seccomp is not None:
@@ -81,16 +81,10 @@ def _read_policy(
         response = yield ReadFile(name, kind=SECCOMP_FILE)
         cache[name] = ()
         if isinstance(response, RequestFailure):
-            if name == SECCOMP_STRICT:
-                return seccomp
             advice = response.advice or "expected off, default, strict or a file"
             problems.append(ConfigProblem(origin, response.reason, daemon, advice))
         else:
             assert isinstance(response, FileContents)
-            if name == SECCOMP_STRICT:  # earlier releases knew this only as a file name
-                reason = "the file named strict is used instead of the built-in filter"
-                advice = "write ./strict, or rename the file"
-                problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=False))
             problem_count = len(problems)
             cache[name] = parse_calls(response.text, response.path or name, problems)
             if response.is_linked:  # a container's link is only detected in a valid configuration

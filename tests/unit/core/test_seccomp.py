@@ -16,7 +16,7 @@ from lowsuper.core.spec import syscalls
 from lowsuper.core.spec.jail import SECCOMP_IF_SUPPORTED
 from lowsuper.core.spec.model import apply_defaults
 from lowsuper.core.spec.seccomp import ALWAYS_ALLOWED, build_filter, syscall_names
-from tests.support.pure.config_world import load_text, problems_of
+from tests.support.pure.config_world import CWD, load_text, problems_of
 
 ALLOWED = 0
 DEFAULT = ("default",)
@@ -234,3 +234,8 @@ def test_rule_that_cannot_take_effect_is_a_warning():
     spec = load_text(text, {"/calls": "@default\n-execve\n-ptrace\n"})
     assert [(each.origin.line, each.is_error) for each in spec.notices] == [(2, False)]
     assert "-ptrace" in spec.daemons[0].seccomp
+
+
+def test_file_named_strict_cannot_replace_the_filter():
+    spec = load_text("[uwsgi]\nattach-daemon2 = cmd=y,seccomp=strict\n", {f"{CWD}/strict": "mount"})
+    assert spec.daemons[0].seccomp == ("strict",)
