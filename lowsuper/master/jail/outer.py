@@ -50,15 +50,9 @@ class OuterProcess:
         return fields[1] if fields else "the master outside the jail has not confirmed the change"
 
     def prepare_writer(self) -> None:
-        """Have the worker for the next `start_writer` started now, until `release_worker`."""
+        """Have the worker for the next `start_writer` started now."""
         with suppress(OSError):
-            self._worker = self._open("writer")
-
-    def release_worker(self) -> None:
-        """Let the worker of `prepare_writer` exit if it has not been needed."""
-        if self._worker is not None:
-            self._worker.close()
-            self._worker = None
+            self._worker = self._worker or self._open("writer")
 
     def start_writer(self, role: int, plan: SpawnPlan, name: str) -> int:
         """Return the channel of a new writer outside the jail, or -1; see `jail.writers`."""
