@@ -2,13 +2,14 @@
 
 import os
 import threading
+from functools import partial
 
 import pytest
 
 from lowsuper.check.file_tree import acting_as
 from lowsuper.config.read import files, streams
 from lowsuper.config.read.files import load_config
-from lowsuper.config.read.requests import ListGlob, RequestFailure
+from lowsuper.config.read.requests import CheckPath, ListGlob, RequestFailure
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.model import MasterSpec
 from lowsuper.process.plan import UserIdentity
@@ -217,6 +218,28 @@ def test_glob_with_an_unreadable_directory(tmp_path, monkeypatch, pattern, forme
         response = executor.execute(ListGlob(pattern, may_be_empty=True))
     (tmp_path / "conf.d").rmdir()
     assert isinstance(response, RequestFailure) == is_error
+
+
+@pytest.mark.parametrize("test", ["if-exists", "if-file"])
+def test_condition_keeps_its_result_without_permission(write, tmp_path, monkeypatch, test):
+    (tmp_path / "private").mkdir()
+    write("", "private/key")
+    lines = [f"{test} = private/{name}\nenv = {name}=1\nendif =\n" for name in ("key", "missing")]
+    os.chmod(write("[uwsgi]\n" + "".join(lines)), 0o644)
+    tmp_path.chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    running = load_config(["main.ini"], {})
+    (tmp_path / "private").chmod(0)
+    executor = files.RequestExecutor({}, running=running)
+    kind = test.removeprefix("if-")
+    # access(2) uses the real user, which `acting_as` does not change.
+    monkeypatch.setattr(os, "access", partial(os.access, effective_ids=True))
+    with acting_as(None if os.geteuid() else UserIdentity(65534, 65534, ())):
+        results = [executor.execute(CheckPath(f"private/{x}", kind)) for x in ("key", "missing")]
+    (tmp_path / "private").chmod(0o755)
+    assert results == [True, False]
+    (tmp_path / "private/key").unlink()
+    assert load_config(["main.ini"], {}, running=running).env == ()
 
 
 def test_check_facts(write):
