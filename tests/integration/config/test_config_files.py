@@ -242,6 +242,13 @@ def test_condition_keeps_its_result_without_permission(write, tmp_path, monkeypa
     assert load_config(["main.ini"], {}, running=running).env == ()
 
 
+@pytest.mark.parametrize(("prio", "expected"), [(5, None), (10, 10), (15, 15)])
+def test_prio_that_cannot_be_set_is_ignored(write, monkeypatch, prio, expected):
+    monkeypatch.setattr(os, "getpriority", lambda *_: 10)
+    path = write(f"[uwsgi]\nuid = nobody\nprio = {prio}\n")
+    assert load_config([path], {}).nice == expected
+
+
 def test_check_facts(write):
     text = "[uwsgi]\nprocname-prefix = %h|%u|%U|%g|%G|%k|%v|%i|\n"
     path = write(text)
