@@ -56,6 +56,17 @@ def find_free_ports(value: str, ports: dict[str, str]) -> RequestGenerator[Reque
     return None
 
 
+def complete_names(value: str, words: dict[str, str]) -> str:
+    """Replace the placeholders that `words` defines inside each `%(free-port:NAME)` of a value."""
+    for begin, end in reversed(find_references(value, "%")):
+        inner = value[begin + 2 : end - 1]
+        if FREE_PREFIX in inner:
+            for name, word in words.items():
+                inner = inner.replace(f"%({name})", word)
+            value = f"{value[:begin]}%({inner}){value[end:]}"
+    return value
+
+
 def look_up(name: str, ports: dict[str, str]) -> str | None:
     """Return the value of a built-in placeholder, or None if there is no such placeholder.
 

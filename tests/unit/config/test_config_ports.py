@@ -28,6 +28,18 @@ def test_port_0_is_allocated_and_can_be_referenced():
     assert spec.daemons[1].ready.target == "[::1]:40000"
 
 
+@pytest.mark.parametrize("name", ["%(daemon)", "web-%(replica)"])
+def test_name_of_a_free_port_can_differ_between_replicas(name):
+    spec = load_text(
+        "[lowsuper]\nedition = 2\n[daemon:web]\nreplicas = 2\n"
+        f"command = web %(free-port:{name})\n"
+        "[daemon:proxy]\ncommand = proxy %(free-port:web-1) %(free-port:web-2)\n"
+    )
+    first, second, proxy = (each.command.argv[1:] for each in spec.daemons)
+    assert first != second
+    assert proxy == first + second
+
+
 def test_allocated_port_is_stable_across_reloads():
     world = FakeEnvironment({MAIN: WEB + "listen = 127.0.0.1:0\n"})
     before = listens_of(world.load("main.ini"))
