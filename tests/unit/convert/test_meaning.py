@@ -168,6 +168,23 @@ def test_user_comes_from_the_build_target_of_the_merged_files(convert, target, i
     assert values(convert(files)[0], "uid") == ([] if is_root else [UNDETERMINED_USER])
 
 
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "USER app\nRUN python - <<'EOF'\nfrom os import path\nEOF",
+        "USER app\nCOPY <<-A <<B /etc/\n\tA\nuser root\nB",
+        "USER app\nRUN sqlite3 db 'SELECT 1 \\\n  # comment\n  FROM jobs'",
+        "USER \\\n  app",
+        "# comment \\\nUSER app",
+        "RUN echo 'a << b'\nUSER app",
+    ],
+)
+def test_only_instructions_of_a_dockerfile_decide_the_user(convert, lines):
+    files = compose("build: app, command: a", "{}")
+    files["app/Dockerfile"] = f"FROM x\n{lines}\n"
+    assert values(convert(files)[0], "uid") == [UNDETERMINED_USER]
+
+
 def test_different_forms_of_a_key_are_merged(convert, tmp_path):
     files = compose(
         "image: a, extra_hosts: ['x:10.0.0.1'], volumes: ['./old:/d/'],"
