@@ -185,6 +185,19 @@ def test_only_instructions_of_a_dockerfile_decide_the_user(convert, lines):
     assert values(convert(files)[0], "uid") == [UNDETERMINED_USER]
 
 
+@pytest.mark.parametrize("user", ["app", "root"])
+@pytest.mark.parametrize(
+    "build", ["~/app", "'${HOME}/app'", "{context: app, dockerfile: '${NAME}'}", "'${NOT_SET}'"]
+)
+def test_dockerfile_is_found_through_variables(convert, tmp_path, monkeypatch, build, user):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("NAME", "Dockerfile")
+    files = compose(f"build: {build}, command: a", "{}")
+    files["app/Dockerfile"] = f"FROM x\nUSER {user}\n"
+    is_root = user == "root" and "NOT_SET" not in build
+    assert values(convert(files)[0], "uid") == ([] if is_root else [UNDETERMINED_USER])
+
+
 def test_different_forms_of_a_key_are_merged(convert, tmp_path):
     files = compose(
         "image: a, extra_hosts: ['x:10.0.0.1'], volumes: ['./old:/d/'],"
