@@ -164,6 +164,10 @@ def step(state: RunnerState, event: Event, *, strict: bool) -> Result:  # noqa: 
             return _on_master_exit(state, event.code)
         case DaemonFailed() if state.phase == RUNNING and strict:
             return _terminate_command(state, f"{event.name} has failed")
+        case DaemonFailed() if strict and state.code == 0 and not state.signals:
+            # The master reports only failures that precede the stop request. After a signal,
+            # the sender may also have terminated the daemons.
+            return state.replace(code=EXIT_FAILED), ()
         case CommandExited() if state.phase == RUNNING:
             return _stop(state if state.code is not None else state.replace(code=event.code))
         case SignalReceived():

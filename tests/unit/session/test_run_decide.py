@@ -99,6 +99,19 @@ def test_strict_terminates_the_command(event):
     assert actions[-1] == SignalCommand(KILL)
 
 
+@pytest.mark.parametrize(
+    ("strict", "ending", "code"),
+    [
+        (True, [CommandExited(0)], 125),
+        (True, [CommandExited(3)], 3),
+        (True, [SignalReceived(TERM), CommandExited(0)], 0),
+        (False, [CommandExited(0)], 0),
+    ],
+)
+def test_strict_counts_a_failure_that_the_command_has_overtaken(strict, ending, code):
+    assert code_of(AllDaemonsReady(), *ending, DaemonFailed("a"), *END, strict=strict) == code
+
+
 def test_first_signal_is_forwarded_and_the_second_kills_everything():
     state, done = play(AllDaemonsReady(), SignalReceived(TERM))
     assert done[1:] == [SignalCommand(TERM)]
