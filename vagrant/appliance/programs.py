@@ -10,12 +10,16 @@ from pathlib import Path
 
 from elf import MAGIC, parse_elf
 from image import BuildError, Entry, MissingError, run_quietly
-from target import HOST, SEARCH_PATH
+from requirements import is_python
+from target import HOST, PYTHON, SEARCH_PATH
 lazy from image import Archive
 lazy from target import Target
 
 POWER_COMMANDS = ("halt", "poweroff", "reboot")
 """Commands whose busybox versions work only with busybox's own init."""
+
+PYTHON_COMMANDS = ("python", "python3", PYTHON)
+"""The names under which the image's own Python can replace the host's."""
 
 Directory = tuple[str, Path | None]
 """A library directory in the image, and its location on the host if it is relative to $ORIGIN."""
@@ -117,9 +121,15 @@ class Programs:
         if name in self._applets and os.path.basename(directory) in ("bin", "sbin"):
             self._archive.link(word, "/bin/busybox")
             return True
-        if found := self._target.find_program(word):
-            self.add_binary(*found)
-        return found is not None
+        found = self._target.find_program(word)
+        if found is None:
+            return False
+        source, path = found
+        if name in PYTHON_COMMANDS:  # the host's interpreter would lack its standard library
+            self._archive.link(self._archive.resolve(path), f"/usr/bin/{PYTHON}")
+        else:
+            self.add_binary(source, path)
+        return True
 
     def list_sources(self) -> dict[str, Path]:
         """Return the host's path of each copied file, by its name in the archive."""
@@ -170,7 +180,7 @@ class Programs:
         for program in programs:
             if not self.add_program(program):
                 raise BuildError(f"interpreter {program} not found")
-        if os.path.basename(programs[-1]).startswith("python3") and name in self._sources:
+        if is_python(programs[-1]) and name in self._sources:
             self.python_scripts.append(name)
 
     def _add_libraries(self, name: str, data: bytes, inherited: Sequence[Directory]) -> None:
