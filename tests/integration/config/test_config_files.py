@@ -9,7 +9,7 @@ import pytest
 from lowsuper.check.file_tree import acting_as
 from lowsuper.config.read import files, streams
 from lowsuper.config.read.files import load_config
-from lowsuper.config.read.requests import CheckPath, ListGlob, RequestFailure
+from lowsuper.config.read.requests import CheckPath, ListGlob, ReadDirectory, RequestFailure
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.model import MasterSpec
 from lowsuper.process.plan import UserIdentity
@@ -247,6 +247,20 @@ def test_prio_that_cannot_be_set_is_ignored(write, monkeypatch, prio, expected):
     monkeypatch.setattr(os, "getpriority", lambda *_: 10)
     path = write(f"[uwsgi]\nuid = nobody\nprio = {prio}\n")
     assert load_config([path], {}).nice == expected
+
+
+def test_envdir_loses_no_variable_for_lack_of_permission(write, tmp_path, monkeypatch):
+    (tmp_path / "env").mkdir()
+    write("secret", "env/KEY")
+    tmp_path.chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    running = load_config(["--envdir", "env"], {})
+    (tmp_path / "env").chmod(0o444)
+    with acting_as(None if os.geteuid() else UserIdentity(65534, 65534, ())):
+        response = files.RequestExecutor({}, running=running).execute(ReadDirectory("env"))
+    (tmp_path / "env").chmod(0o755)
+    assert isinstance(response, RequestFailure)
+    assert "KEY" in response.reason
 
 
 def test_check_facts(write):
