@@ -293,3 +293,12 @@ def test_an_apply_that_is_deferred_with_a_reload_still_restarts_a_smart_daemon()
     (request,) = operator.requests
     assert request.answer == SUCCEEDED
     assert [each.spec.command.argv[-1] for each in request.runs] == ["v2"]
+
+
+def test_an_apply_that_reads_the_files_twice_reports_all_its_changes():
+    operator = Operator()
+    operator.play("boot master: exec-as-user='sleep 5'; db: pidfile=/db.pid; web")
+    for step in ("sighup (2s)", "apply db: v2; web: v2 (0s)", "sighup"):
+        operator.play(step)
+    response = json.loads(operator.requests[0].response)
+    assert {*response["changes"]["changed"]} == {*response["names"]} == {"db", "web"}
