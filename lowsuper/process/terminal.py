@@ -109,11 +109,14 @@ def list_children() -> list[int]:
 
 def _signal_group(pid: int, signal: int) -> None:
     # The pid cannot be reused before it is reaped. The child may not have created its group yet.
-    with suppress(PermissionError):  # as after sudo; the command keeps running
+    try:
         try:
             os.killpg(pid, signal)
         except ProcessLookupError:
             os.kill(pid, signal)
+    except PermissionError:  # as after sudo; the command keeps running
+        if signal == _signal.SIGKILL:  # the caller must not wait for it any longer
+            raise
 
 
 def _send_status(channel: _socket.socket, text: str) -> None:

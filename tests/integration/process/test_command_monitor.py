@@ -32,3 +32,14 @@ def test_the_status_is_reported_after_a_denied_signal():
         assert ours.recv(64).startswith(b"started ")
         ours.send(b"15")
         assert ours.recv(64) == b"ended %d" % (7 << 8)
+
+
+def test_the_monitor_gives_up_if_sigkill_is_denied():
+    """Otherwise nothing but SIGKILL could end `run` before the command."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with theirs:
+        monitor = subprocess.Popen([sys.executable, "-c", MONITOR], stdin=theirs)
+    with monitor, ours:
+        assert ours.recv(64).startswith(b"started ")
+        ours.send(b"9")
+        assert ours.recv(64) == b""
