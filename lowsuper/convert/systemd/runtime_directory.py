@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 
-from lowsuper.convert.quoting import join
+from lowsuper.convert.quoting import join, join_templates
 from lowsuper.convert.systemd import services
 from lowsuper.convert.systemd.unit import find_aliases
 from lowsuper.core.spec.protection import is_below
@@ -132,4 +132,7 @@ def _build_command(unit: Unit, path: str) -> str:
     # BusyBox refuses the first option, so it never gets to its own -delete.
     fast = [*find, "-ignore_readdir_race", *entries, "-delete"]
     portable = [*find, *entries, "-exec", "/bin/sh", "-c", _DELETE_ENTRY, "sh", path, "{}", ";"]
-    return f"{join(fast)} 2>/dev/null || {join(portable)}"
+    script = f"{join(fast)} 2>/dev/null || {join(portable)}"
+    if unit.daemon.get("expand_command"):  # no shell reads a template
+        return join_templates(["/bin/sh", "-c", script])
+    return script

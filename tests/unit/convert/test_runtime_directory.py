@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 from lowsuper.convert.command import convert_with_losses
+from lowsuper.core.spec.template import expand
 from tests.support.masters import need
 from tests.support.pure.config_world import load_text
 
@@ -107,3 +108,11 @@ def test_root_empties_no_directory_that_the_user_can_redirect(convert, prefix, i
 def test_writable_mount_of_the_directory_itself_is_no_obstacle(convert):
     commands, _ = convert("RuntimeDirectory=a\nProtectSystem=strict")
     assert commands
+
+
+def test_directory_is_emptied_although_the_commands_run_without_a_shell(convert):
+    (script,), _ = convert("RuntimeDirectory=a")
+    (command,), _ = convert("RuntimeDirectory=a\nExecStart=\nExecStart=/bin/a $OPTIONS")
+    words = [expand(word, {}) for word in shlex.split(command)]
+    assert words[:2] == ["-/bin/sh", "-c"]
+    assert shlex.split(words[2]) == shlex.split(script.removeprefix("-"))
