@@ -76,3 +76,19 @@ def test_unlord_hook_runs_when_the_lease_of_a_dead_agent_ends(node, has_stalled)
         node.manager.drop_expired_leases()
     node.run_timers()
     assert node.started == ["legion-unlord"]
+
+
+@pytest.mark.parametrize("event", ["setup", "unlord"])
+def test_daemons_wait_for_a_hook_that_may_undo_their_start(node, event):
+    node.receive(messages.LegionEvent("l", event, NODE))
+    node.begin_term()
+    assert not node.may_start_daemons
+    assert node.agent.send.call_args.args[0].busy  # they may start without another message
+    node.end_hook()
+    assert node.may_start_daemons
+
+
+def test_daemons_do_not_wait_for_a_hook_about_another_node(node):
+    node.receive(messages.LegionEvent("l", "node-joined", NODE))
+    node.begin_term()
+    assert node.may_start_daemons

@@ -31,6 +31,7 @@ class Node:
         self.receive, self.end_agent = agent_class.call_args.args[2:]
         self.on_hook_exit = hooks_class.call_args.args[1]
         self.has_lord_hook = hooks_class.return_value.has_lord_hook
+        hooks_class.return_value.delays_daemons = self.has_lord_hook
 
     def begin_term(self):
         self.has_lord_hook.return_value = True
