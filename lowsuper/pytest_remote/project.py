@@ -92,6 +92,13 @@ class ProjectCopy:
         self._destination = destination
         self.copied = copied  # replaced by `update`, but never changed
 
+    def list_survivors(self, synced: dict[Path, Version]) -> dict[Path, Version]:
+        """Return `copied` for after a reboot, which may have undone any change since `synced`."""
+        survivors = synced | self.copied
+        for path, _ in synced.items() ^ self.copied.items():
+            survivors[path] = survivors[path]._replace(ctime=-1)  # equal to no file of the host
+        return survivors
+
     def update(self, roots: Sequence[Path]) -> None:
         """Make the copy match the given absolute files and directories."""
         current = {path: version for root in roots for path, version in scan(root, roots)}
