@@ -324,6 +324,10 @@ class _JsonScanner:
                     raise FormatError(number, f"{key} must be a string or a list of strings")
                 raw = self._text[item:end]
                 text = value if isinstance(value, str) else _CONSTANTS.get(raw, raw)
+                try:
+                    f"{key}{text}".encode("utf-8", "surrogateescape")
+                except UnicodeEncodeError:
+                    raise FormatError(number, "invalid JSON: unpaired surrogate escape") from None
                 yield number, key, text, False
 
 

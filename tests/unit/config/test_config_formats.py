@@ -116,6 +116,7 @@ def test_duplicate_json_key_is_repeated():
     ("name", "text", "line", "reason"),
     [
         ("x.yaml", "uwsgi:\n  env: J\udcfcrgen\n", 2, "invalid UTF-8"),
+        ("x.json", '{"uwsgi":\n{"env": "A=\\ud800"}}', 2, "invalid JSON: unpaired"),
         ("x.yaml", "uwsgi:\n  a = b\n  c: d\n", 3, "invalid YAML: mapping values are not allowed"),
         ("x.yaml", "uwsgi:\n  a:\n    b: c\n", 3, "a must be a string or a list of strings"),
         ("x.yaml", "uwsgi:\n  a: |\n    b: c\n  d: %(e)\n", 4, "invalid YAML: found character"),
