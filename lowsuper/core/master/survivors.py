@@ -164,16 +164,19 @@ def repeat_oneshots(spec: MasterSpec, state: MasterState, daemons: Daemons) -> M
 
 
 def restart_postponed(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
-    """Restart the postponed daemons that no surviving oneshot needs any longer."""
+    """Restart the postponed daemons that no surviving oneshot or running job needs any longer."""
     postponed = state.reload.postponed
     if not postponed or START in state.tasks:
         return state, ()
-    running = _find_running_oneshots(spec, state.reload.survivors, daemons)
+    index = index_of(spec)
+    # A job that has begun since the reload would be killed, and then repeated.
+    tasks = (name for name in index.oneshots if attempts.is_task(index.by_name[name]))
+    running = _find_running_oneshots(spec, state.reload.survivors.union(tasks), daemons)
     running |= {each.name for each in state.order.attempts} & state.reload.survivors
     released = postponed - _with_needs(spec, state, running, daemons)
     if not released:
         return state, ()
-    oneshots = index_of(spec).oneshots
+    oneshots = index.oneshots
     state = state.with_reload(
         postponed=postponed - released, survivors=state.reload.survivors - released
     )
