@@ -6,6 +6,7 @@
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <linux/loop.h>
 #include <poll.h>
 #include <string.h>
 #include <sys/mount.h>
@@ -53,6 +54,16 @@ static void stop_swap(const char *path)
 	swapoff(path);
 }
 
+/*
+ * A loop device keeps its file open for writing, so the file system below could be neither
+ * unmounted nor made read-only. One that is still mounted detaches at its unmount. See loop(4).
+ */
+static void detach_loop(const char *name)
+{
+	if (!strncmp(name, "loop", strlen("loop")) && !chdir("/dev"))
+		sys_ioctl(open(name, O_RDONLY | O_CLOEXEC), LOOP_CLR_FD, NULL);
+}
+
 static int is_below(const char *path, const char *directory)
 {
 	while (*directory)
@@ -88,8 +99,10 @@ static char *extract_path(char *line, int column)
 {
 	char *to, *from;
 
-	for (; column && *line; line++)
-		column -= *line == ' ';
+	for (line += strspn(line, " "); column; column--) {
+		line += strcspn(line, " ");
+		line += strspn(line, " ");
+	}
 	for (to = from = line; *from && *from != ' ' && *from != '\t'; to++) {
 		if (*from == '\\' && from[1] && from[2] && from[3]) {
 			*to = (char)((from[1] - '0') * 64 + (from[2] - '0') * 8 + from[3] - '0');
@@ -133,6 +146,7 @@ void unmount_all(int64_t until_ms)
 {
 	static const struct step steps[] = {
 		{ stop_swap, "/proc/swaps", 0 },
+		{ detach_loop, "/proc/partitions", 3 },
 		{ unmount, "/proc/self/mountinfo", 4 },
 		{ force_unmount, "/proc/self/mountinfo", 4 },
 	};

@@ -35,7 +35,7 @@ def test_file_system_is_unmounted_cleanly_while_another_hangs(boot, tmp_path):
         "/master",
         init="/sbin/lowsuper-init",
         files={"/sbin/lowsuper-init": INIT, "/master": master},
-        modules=["virtio_blk", "ext4"],
+        modules=["virtio_blk", "ext4", "loop"],
         options=options,
     )
     assert guest.wait_off() == "guest-shutdown", guest.text

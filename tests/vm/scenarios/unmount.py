@@ -58,6 +58,14 @@ def main():
         file.write(bytes(1 << 20))
     run("mkswap", "/mnt/vda/swap")
     run("swapon", "/mnt/vda/swap")
+    # Loop devices that were set up by hand, one of them mounted, keep files on it open.
+    for number in (0, 1):
+        image = f"/mnt/vda/image{number}"
+        with open(image, "wb") as file:
+            file.write(bytes(1 << 20))
+        run("losetup", f"/dev/loop{number}", image)
+    run("mke2fs", "/dev/loop0")
+    mount("ext4", "/dev/loop0", "/mnt/image")
     writer = os.spawnv(os.P_NOWAIT, "/usr/bin/python3", ["python3", "-IS", "-c", STUBBORN])
     while not os.path.exists("/mnt/vdb/file"):
         os.sched_yield()
