@@ -254,6 +254,14 @@ def test_anchored_pattern_ignores_the_last_state_of_a_bar():
     assert search("Done, listening")
 
 
+@pytest.mark.parametrize("has_stamps", [False, True])
+def test_anchored_pattern_may_include_or_skip_the_timestamp_of_the_program(has_stamps):
+    line = "2002-02-02T00:00:00.000Z " * has_stamps + "2001-01-01T00:00:00.000Z up"
+    assert compile_search("^2001.*Z up$", has_stamps=has_stamps)(line)
+    assert compile_search("^up$", has_stamps=has_stamps)(line)
+    assert not compile_search("2002", has_stamps=has_stamps)(line)
+
+
 def test_label_of_a_long_bar_matches_only_when_its_line_ends(monkeypatch):
     monkeypatch.setattr("lowsuper.probes.matcher.BUDGET", 0)  # pytest has no handler for the timer
     verdicts = []
