@@ -6,7 +6,9 @@ import re
 from collections.abc import Iterator
 
 ROOT = ("0", "root")
-_HERE_DOCUMENT = re.compile(r"""\s\d?<<-?[ \t]*["']?([\w.-]+)""")
+_QUOTED = r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\""""
+# Quoted text is consumed, and leaves the group empty.
+_HERE_DOCUMENT = re.compile(rf"""\s\d?<<-?[ \t]*["']?([\w.-]+)["']?|{_QUOTED}""")
 
 
 def find_stage_user(dockerfile: str, target: str) -> str:
@@ -27,7 +29,7 @@ def find_stage_user(dockerfile: str, target: str) -> str:
 def _list_instructions(dockerfile: str) -> Iterator[list[str]]:
     """Yield the words of each instruction, with its continuation lines but no here-documents."""
     lines = [line.strip() for line in dockerfile.split("\n")]
-    known = set(lines)
+    known = set(lines) - {""}
     remaining = (line for line in lines if line and not line.startswith("#"))
     words: list[str] = []
     for line in remaining:
@@ -35,7 +37,7 @@ def _list_instructions(dockerfile: str) -> Iterator[list[str]]:
         if line.endswith("\\"):
             continue
         yield words
-        # Without such a line, the << is an operator or is quoted.
+        # Without such a line, the << is an operator.
         for end in filter(known.__contains__, _HERE_DOCUMENT.findall(" ".join(words))):
             for text in remaining:
                 if text == end:

@@ -177,6 +177,8 @@ def test_user_comes_from_the_build_target_of_the_merged_files(convert, target, i
         "USER \\\n  app",
         "# comment \\\nUSER app",
         "RUN echo 'a << b'\nUSER app",
+        "RUN <<EOF\nEOF\nRUN echo 'cat <<EOF' >a\nUSER app",
+        'RUN echo "\\" <<EOF" >a\nUSER app\nRUN <<"EOF"\nfrom os import path\nEOF',
     ],
 )
 def test_only_instructions_of_a_dockerfile_decide_the_user(convert, lines):
