@@ -225,7 +225,7 @@ def test_condition_keeps_its_result_without_permission(write, tmp_path, monkeypa
     (tmp_path / "private").mkdir()
     write("", "private/key")
     lines = [f"{test} = private/{name}\nenv = {name}=1\nendif =\n" for name in ("key", "missing")]
-    os.chmod(write("[uwsgi]\n" + "".join(lines)), 0o644)
+    os.chmod(write("[uwsgi]\nuid = nobody\n" + "".join(lines)), 0o644)
     tmp_path.chmod(0o755)
     monkeypatch.chdir(tmp_path)
     running = load_config(["main.ini"], {})
@@ -242,11 +242,22 @@ def test_condition_keeps_its_result_without_permission(write, tmp_path, monkeypa
     assert load_config(["main.ini"], {}, running=running).env == ()
 
 
-@pytest.mark.parametrize(("prio", "expected"), [(5, None), (10, 10), (15, 15)])
-def test_prio_that_cannot_be_set_is_ignored(write, monkeypatch, prio, expected):
-    monkeypatch.setattr(os, "getpriority", lambda *_: 10)
-    path = write(f"[uwsgi]\nuid = nobody\nprio = {prio}\n")
-    assert load_config([path], {}).nice == expected
+def test_master_that_keeps_its_privileges_saves_no_path_test(write):
+    """The previous release refuses a state with this field."""
+    path = write("[uwsgi]\nif-dir = /\nenv = A=1\nendif =\n")
+    assert load_config([path], {}).passed_tests == ()
+
+
+@pytest.mark.parametrize(
+    ("own", "limit", "lowest"),
+    [(10, 0, 10), (10, 15, 5), (10, files.resource.RLIM_INFINITY, 0), (-10, 0, 0)],
+)
+def test_prio_that_cannot_be_set_is_ignored(write, monkeypatch, own, limit, lowest):
+    monkeypatch.setattr(files.resource, "getrlimit", lambda _: (limit, limit))
+    monkeypatch.setattr(os, "getpriority", lambda *_: own)
+    for prio, expected in ((lowest - 1, None), (lowest, lowest), (15, 15)):
+        path = write(f"[uwsgi]\nuid = nobody\nprio = {prio}\n")
+        assert load_config([path], {}).nice == expected
 
 
 def test_envdir_loses_no_variable_for_lack_of_permission(write, tmp_path, monkeypatch):
@@ -254,7 +265,7 @@ def test_envdir_loses_no_variable_for_lack_of_permission(write, tmp_path, monkey
     write("secret", "env/KEY")
     tmp_path.chmod(0o755)
     monkeypatch.chdir(tmp_path)
-    running = load_config(["--envdir", "env"], {})
+    running = load_config(["--envdir", "env", "--uid", "nobody"], {})
     (tmp_path / "env").chmod(0o444)
     with acting_as(None if os.geteuid() else UserIdentity(65534, 65534, ())):
         response = files.RequestExecutor({}, running=running).execute(ReadDirectory("env"))
