@@ -13,10 +13,9 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.report.releases import find_accepted
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
-lazy from lowsuper.core.daemon_table import DaemonTable
 lazy from lowsuper.core.master.states import NameSet
 lazy from lowsuper.core.report.evidence import ReleaseHistory
-lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 class HeldJobs(Record):
@@ -27,21 +26,22 @@ class HeldJobs(Record):
 
 
 def find_held(
-    table: DaemonTable,
+    spec: MasterSpec,
+    started: Mapping[str, DaemonSpec],
     releases: Mapping[str, tuple[ReleaseHistory, ...]],
     is_missing: Callable[[str], bool],
 ) -> HeldJobs:
-    """Return the jobs that must not run with the settings of the file yet."""
+    """Return the jobs that must not run with the settings of `spec` yet."""
     accepted = {link: find_accepted(history) for link, history in releases.items()}
     is_pruned = cache(is_missing)
-    index = index_of(table.master_spec)
+    index = index_of(spec)
     keeping = set()
     waiting = set()
-    for job in filter(is_scheduled, table.configured.values()):
+    for job in filter(is_scheduled, spec.daemons):
         directory = accepted.get(job.release or "")
         if directory is None or directory == job.chdir or is_pruned(directory):
             continue
-        if _can_keep(table.specs[job.name], job, directory):
+        if _can_keep(started.get(job.name, job), job, directory):
             keeping.add(job.name)
         elif not any(map(index.dependents, index.nodes_of(job.name))):
             waiting.add(job.name)  # with dependents, the deployment could be waiting for it

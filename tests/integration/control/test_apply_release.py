@@ -185,6 +185,23 @@ def test_configuration_in_the_release(masters, root):
     assert masters.run("exec", "web", "--", "printenv", "COLOR").stdout == "green\n"
 
 
+def test_job_keeps_its_schedule_until_the_release_is_accepted(masters, root):
+    def find_next_run():
+        (job,) = json.loads(masters.run("status", "--json", "job").stdout)["daemons"]
+        return job["next_run"]
+
+    job = "[daemon:job]\nrelease = {T}/current\ncommand = true\nevery = "
+    start(masters, f"{CONFIG}{job}1h\n")
+    planned = pytest.approx(find_next_run(), abs=1)
+    masters.write(f"{CONFIG}{job}9h\n")
+    masters.launch("apply", "--release", str(add_release(root, "v2", WAIT)))
+    wait_file(root / "began")
+    assert find_next_run() == planned
+    (root / "continue").touch()
+    wait_file(root / ".current.lock", gone=True)
+    assert find_next_run() > planned.expected + 7 * 3600
+
+
 def test_python_api_and_metrics_after_a_reexec(masters, root):
     start(masters, CONFIG.replace("edition = 2", "edition = 2\nmetrics = {T}/metrics"))
     (path,) = root.rglob("*.sock")
