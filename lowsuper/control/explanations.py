@@ -38,6 +38,7 @@ def explain_next_action(
     standby_reason: str = "",
     has_resigned: bool = False,
     next_run: str = "",
+    awaits_release: bool = False,
 ) -> str:
     """Explain whether and when a daemon will start again, for `lowsuper why`.
 
@@ -50,6 +51,7 @@ def explain_next_action(
         standby_reason: The result of `explain_standby`, or "".
         has_resigned: This node has resigned from the daemon's legion.
         next_run: The formatted time of the next scheduled run, or "".
+        awaits_release: The job skips that run unless its release has been accepted.
     """
     is_idle = isinstance(state, Down | Finished)
     may_start = not (held or standby_reason)
@@ -68,10 +70,16 @@ def explain_next_action(
     if missing and may_start and isinstance(state, Down | Backoff):
         return _explain_wait(spec, missing) + legion_note
     if next_run and may_start and is_idle:
-        return f"next run at {next_run}; use lowsuper start to run it now"
+        return _explain_next_run(next_run, awaits_release=awaits_release)
     if standby_reason and is_idle and (has_resigned or not held):
         return standby_reason
     return _explain_state(spec, state, now, legion_note, waiting=waiting, held=held)
+
+
+def _explain_next_run(time: str, *, awaits_release: bool) -> str:
+    if awaits_release:
+        return "its runs wait until a deployment of its release has succeeded"
+    return f"next run at {time}; use lowsuper start to run it now"
 
 
 def _explain_wait(spec: DaemonSpec, missing: Sequence[tuple[str, str]]) -> str:

@@ -202,6 +202,17 @@ def test_job_keeps_its_schedule_until_the_release_is_accepted(masters, root):
     assert find_next_run() > planned.expected + 7 * 3600
 
 
+def test_job_that_waits_out_a_failed_release_is_not_on_it(masters, root):
+    job = "[daemon:job]\nrelease = {T}/current\ncommand = true\nevery = 1h\nstop_first = true\n"
+    start(masters, CONFIG + job)
+    (root / "next").symlink_to(add_release(root, "v2", "exit 3"))
+    (root / "next").replace(root / "current")
+    assert masters.run("apply").returncode == 1
+    (status,) = json.loads(masters.run("status", "--json", "job").stdout)["daemons"]
+    assert status["deployed"] == "pending"
+    assert "runs in" not in masters.run("status", "job").stdout
+
+
 def test_python_api_and_metrics_after_a_reexec(masters, root):
     start(masters, CONFIG.replace("edition = 2", "edition = 2\nmetrics = {T}/metrics"))
     (path,) = root.rglob("*.sock")
