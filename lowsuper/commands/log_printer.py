@@ -12,6 +12,7 @@ from lowsuper.commands import screen
 from lowsuper.commands.subcommands import UsageError, print_error
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.output_text import latest_stamp, skip_gap, split_stamp
+lazy from lowsuper.client import Client
 lazy from lowsuper.client.output import describe_gap
 lazy from lowsuper.commands.log_history import (
     History,
@@ -29,7 +30,7 @@ type Line = tuple[str, str]
 COLORS = ("36", "33", "35", "32", "34")
 MAX_LINES = 10_000  # in one response; see lowsuper-control(7)
 DEFAULT_LINES = 10  # likewise
-QUICK_LINES = 100  # up to this many, one request is enough
+QUICK_LINES = 100  # up to this many, one request is usually enough
 HEADER_FIELDS = ("schema", "ok", "name", "file")
 
 
@@ -107,8 +108,11 @@ class LogPrinter:
         self.has_period = call.has("since") or call.has("until")
         self.since, self._until = parse_period(call) if self.has_period else ("", "")
         self._has_begun = self.has_period and call.has("follow") and self.since <= stamp_now()
-        self.wants_history = self.has_period or (self.count or 0) > QUICK_LINES
-        self.access: LogAccess | None = None
+        self._wants_history = self.has_period or (self.count or 0) > QUICK_LINES
+        # A follower gets its first lines at once, since a rotation could overtake a search.
+        self._min_count = 0 if call.has("follow") else self.count or 0
+        self.master: Client | None = None
+        self._access: LogAccess | None = None
         self.log_count = 1
         self.status = 0
         self._is_json = call.has("json")
@@ -125,7 +129,7 @@ class LogPrinter:
         """Return the fields that ask a master for the lines."""
         if self.notes_omission:
             return {"lines": DEFAULT_LINES + 1}  # the extra line reveals that there are more
-        if not self.wants_history:
+        if not self._wants_history:
             return {"lines": self.count}
         # A master of 2.0.0 sends the lines instead of the parts.
         count = MAX_LINES if self.count is None else min(self.count, MAX_LINES)
@@ -135,8 +139,9 @@ class LogPrinter:
         """Store a response; return False if it is from a file that another log shows already."""
         is_first = not log.has_responded
         log.has_responded = True
-        if is_first and self.access and response.keys() & {"parts", "position"}:
-            return self._add_stored(log, response, self.access)
+        if is_first and self.master is not None and self._needs_stored(response):
+            self._access = self._access or LogAccess(self.master)
+            return self._add_stored(log, response, self._access)
         if "ok" in response and not self._is_quiet:
             self._report_omission(log, response, is_first=is_first)
         if "ok" in response and not self._is_json:
@@ -153,6 +158,11 @@ class LogPrinter:
             response = {**response, "lines": [text for _, text in lines]}
         screen.write(f"{jsonline.encode(log.mark_stream(response))}\n")
         return True
+
+    def _needs_stored(self, response: dict[str, Any]) -> bool:
+        """The lines of a response never come from the backups that logrotate(8) has made."""
+        is_short = "file" in response and len(response.get("lines", ())) < self._min_count
+        return (self._wants_history or is_short) and bool(response.keys() & {"parts", "position"})
 
     def _select_lines(self, log: Log, response: dict[str, Any]) -> list[Line]:
         lines = []

@@ -74,6 +74,13 @@ def test_all_stored_lines_can_be_selected(masters, tmp_path, has_master):
     assert (len(response["lines"]), response["older"]["reason"]) == (len(lines), "compressed")
 
 
+def test_small_count_reaches_the_backups_of_logrotate(masters, tmp_path):
+    (tmp_path / "web.log-20200101").write_text("1\n2\n")
+    (tmp_path / "web.log").write_text("3\n")
+    masters.start(HEAD + daemon("sleep 1000", "log = {T}/web.log"))
+    assert logs(masters, "-n", "2", "web").stdout == "2\n3\n"
+
+
 def test_follower_continues_where_the_stored_lines_end(masters, tmp_path):
     count = len(write_night(tmp_path))
     counter = "i=0; while :; do echo n$((i += 1)); sleep 0.01; done"
