@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime, time, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain
 
@@ -50,12 +50,11 @@ def parse_time(option: str, text: str, now: datetime) -> str:
     day, _, clock = text.lower().partition(" ")
     with suppress(ValueError, OverflowError):
         if day in _DAYS_AGO:
-            date = now.date() - timedelta(days=_DAYS_AGO[day])
-            moment = datetime.combine(date, _parse_clock(clock or "00:00"))
+            moment = _parse_clock(now - timedelta(days=_DAYS_AGO[day]), clock or "00:00")
         elif "-" in text[:5]:
             moment = datetime.fromisoformat(text.upper())
         elif ":" in text:
-            moment = datetime.combine(now.date(), _parse_clock(text))
+            moment = _parse_clock(now, text)
         else:
             moment = now - timedelta(microseconds=parse_duration(text) // 1000)
         return _format(moment)
@@ -72,9 +71,10 @@ def _format(moment: datetime) -> str:
     return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _parse_clock(text: str) -> time:
+def _parse_clock(day: datetime, text: str) -> datetime:
+    """Return a time of a day. 24:00 is its end."""
     hour, colon, rest = text.strip().upper().partition(":")
-    return time.fromisoformat(f"{hour:0>2}{colon}{rest}")
+    return datetime.fromisoformat(f"{day.date()}T{hour:0>2}{colon}{rest}")
 
 
 class History:
