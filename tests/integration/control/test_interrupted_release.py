@@ -151,6 +151,18 @@ def test_previous_release_runs_if_the_new_one_has_no_usable_configuration(site, 
     site.deploy("v1")
 
 
+def test_main_file_may_lie_in_a_deleted_release(site):
+    site.interrupt()
+    shutil.rmtree(site.srv / "v2")
+    text = f"[lowsuper]\nedition = 2\nstate-dir = {{T}}/state\n{DAEMONS}"
+    site.masters.write(text, "site.ini").rename(site.srv / "v1/site.ini")
+    path = str(site.srv / "current/site.ini")
+    site.masters.launch(path).wait_started("web")
+    assert site.masters.run("status", "--instance", path).returncode == 0
+    assert site.summarize() == ("v1", True)
+    site.deploy("v1")
+
+
 def test_previous_release_starts_although_its_migration_refuses_the_schema(site):
     site.interrupt()
     site.add("v1", "exit 3")
