@@ -302,3 +302,20 @@ def test_an_apply_that_reads_the_files_twice_reports_all_its_changes():
         operator.play(step)
     response = json.loads(operator.requests[0].response)
     assert {*response["changes"]["changed"]} == {*response["names"]} == {"db", "web"}
+
+
+def test_an_apply_that_is_deferred_with_a_reload_still_stops_a_removed_smart_daemon():
+    operator = Operator()
+    operator.play("boot master: exec-as-user='sleep 5'; db: pidfile=/db.pid; web")
+    for step in ("sighup (2s)", "apply -db (0s)", "sighup"):
+        operator.play(step)
+    assert operator.requests[0].answer == SUCCEEDED
+    assert [each.spec.name for each in operator.list_running()] == ["web"]
+
+
+def test_a_deferred_reload_alone_leaves_a_removed_smart_daemon_running():
+    operator = Operator()
+    operator.play("boot master: exec-as-user='sleep 5'; db: pidfile=/db.pid; web")
+    for step in ("sighup (2s)", "reload -db (0s)", "sighup"):
+        operator.play(step)
+    assert {each.spec.name for each in operator.list_running()} == {"db", "web"}
