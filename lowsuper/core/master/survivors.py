@@ -29,11 +29,14 @@ lazy from lowsuper.core.master.deploy import attempts
 lazy from lowsuper.core.master.states import Daemons, MasterState, NameSet, Result
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
+MAX_ROUNDS = 3  # see `_await_jobs`
+
 
 def choose(
     spec: MasterSpec, state: MasterState, event: ConfigReloaded, daemons: Daemons
 ) -> MasterState:
     """Set `survivors` and `postponed` for a reload, and the attempts among them."""
+    state = state.with_reload(awaited_jobs=NONE, rounds=0)
     if state.reload.forced:
         return state.with_reload(survivors=NONE, postponed=NONE).with_order(attempts=())
     configured = index_of(spec).by_name
@@ -163,15 +166,41 @@ def repeat_oneshots(spec: MasterSpec, state: MasterState, daemons: Daemons) -> M
     return state.with_order(restarting=restarting)
 
 
+def _await_jobs(
+    spec: MasterSpec, state: MasterState, daemons: Daemons
+) -> tuple[MasterState, NameSet]:
+    """Return the running jobs that the postponed restarts wait for.
+
+    A restart would stop a job and repeat it, so it also waits for runs that began after the reload.
+    But jobs may overlap forever. Each round therefore lasts until the runs that it began with have
+    ended, and a run that begins during the last round is not awaited.
+    """
+    index = index_of(spec)
+    reload = state.reload
+    tasks = (name for name in index.oneshots if attempts.is_task(index.by_name[name]))
+    running = frozenset(
+        name
+        for name in _find_running_oneshots(spec, tasks, daemons)
+        if not reload.postponed.isdisjoint(_with_needs(spec, state, (name,), daemons))
+    )
+    awaited = reload.awaited_jobs & running
+    rounds = reload.rounds if running else 0
+    if running and not awaited and rounds < MAX_ROUNDS:
+        awaited = running
+        rounds += 1
+    state = state.with_reload(awaited_jobs=awaited, rounds=rounds)
+    return state, running if rounds < MAX_ROUNDS else awaited
+
+
 def restart_postponed(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     """Restart the postponed daemons that no surviving oneshot or running job needs any longer."""
     postponed = state.reload.postponed
     if not postponed or START in state.tasks:
         return state, ()
     index = index_of(spec)
-    # A job that has begun since the reload would be killed, and then repeated.
-    tasks = (name for name in index.oneshots if attempts.is_task(index.by_name[name]))
-    running = _find_running_oneshots(spec, state.reload.survivors.union(tasks), daemons)
+    state, running = _await_jobs(spec, state, daemons)
+    surviving = _find_running_oneshots(spec, state.reload.survivors, daemons)
+    running |= {name for name in surviving if not attempts.is_task(index.by_name[name])}
     running |= {each.name for each in state.order.attempts} & state.reload.survivors
     released = postponed - _with_needs(spec, state, running, daemons)
     if not released:
