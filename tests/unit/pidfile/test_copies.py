@@ -16,6 +16,9 @@ from lowsuper.pidfile.copies import parse_final_exec, runs_command
         (("php", "artisan", "export"), ("php", "artisan", "queue:work"), False),
         (("git", "master", "x"), ("git", "daemon"), False),
         (("logger", "-t", "worker"), ("./worker",), False),
+        (("python3", "helper.py"), ("python3", ""), False),
+        (("python3", "-m", "helper"), ("python3", "-m", ""), False),
+        (("node", "app.js", "80"), ("node", "app.js", ""), True),
         ((), ("worker",), False),
     ],
 )
