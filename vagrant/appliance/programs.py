@@ -125,7 +125,9 @@ class Programs:
         if found is None:
             return False
         source, path = found
-        if name in PYTHON_COMMANDS:  # the host's interpreter would lack its standard library
+        # The host's interpreter would lack its standard library. A script that is named by its
+        # path is the user's wrapper, but one in PATH can be a shim of pyenv.
+        if name in PYTHON_COMMANDS and not (directory and source.read_bytes().startswith(b"#!")):
             self._archive.link(self._archive.resolve(path), f"/usr/bin/{PYTHON}")
         else:
             self.add_binary(source, path)
