@@ -319,3 +319,12 @@ def test_a_deferred_reload_alone_leaves_a_removed_smart_daemon_running():
     for step in ("sighup (2s)", "reload -db (0s)", "sighup"):
         operator.play(step)
     assert {each.spec.name for each in operator.list_running()} == {"db", "web"}
+
+
+def test_an_apply_fails_if_a_hook_undoes_the_reload_that_has_stood_in_for_it():
+    operator = Operator()
+    operator.play("boot master: exec-as-user='sleep 5'; old; web")
+    for step in ("sighup (2s)", "apply -old; master: exec-as-user='false' (0s)", "sighup"):
+        operator.play(step)
+    assert {each.spec.name for each in operator.list_running()} == {"old", "web"}
+    assert operator.requests[0].answer not in ("", SUCCEEDED)
