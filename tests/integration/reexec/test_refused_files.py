@@ -132,7 +132,8 @@ def test_condition_on_a_file_that_only_root_can_see_is_no_problem(open_masters):
     condition = f"if-exists = {private}/key\nset-ph = home=/\nendif =\n"
     path = open_masters.write(f"{HEAD}uid = nobody\n{condition}{SSH}chdir = %(home)\n")
     open_masters.launch(str(path)).wait_ready()
-    assert "lowsuper check" in open_masters.run("reexec", "-q").stderr
+    result = open_masters.run("reexec", "-q")
+    assert (result.returncode, result.stderr) == (0, "")
     assert list_reasons(open_masters) == []
 
 
