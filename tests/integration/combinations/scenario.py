@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.integration.combinations import output, states
 from tests.integration.combinations.checker import Checker
-from tests.integration.combinations.features import JOBS, ON_DEMAND, TIMERS
+from tests.integration.combinations.features import JOBS, ON_DEMAND, TIMERS, UNRELEASED_KEYS
 from tests.integration.combinations.operations import OPERATIONS, stop_master
 from tests.integration.combinations.plan import TARGETS, Scenario
 from tests.integration.combinations.subject import SWITCHES, Subject
@@ -29,10 +29,13 @@ class Player:
             Subject(base, f"d{index}", daemon["features"], 8000 + index): daemon
             for index, daemon in enumerate(scenario["daemons"])
         }
+        self.is_upgrade = scenario["operations"][0] == "upgrade"
+        if self.is_upgrade:
+            for subject in self.plans:
+                subject.keys = {k: v for k, v in subject.keys.items() if k not in UNRELEASED_KEYS}
         dependencies = [each for subject in self.plans for each in subject.create_dependencies()]
         self.bed = Testbed(base, program, [*self.plans, *dependencies], scenario["options"])
         self.checker = Checker(self.bed)
-        self.is_upgrade = scenario["operations"][0] == "upgrade"
         self.step = "setup"
         self.observed: list[tuple[str, str, list[str]]] = []  # operation, state, features
 
