@@ -440,6 +440,18 @@ def test_control_daemon_exit_is_reported(begin, tmp_path, options, code):
     assert front.wait() == code
 
 
+@pytest.mark.parametrize("key", ["restart = never", "control = true"])
+def test_strict_counts_a_failure_whose_cleanup_outlasts_the_command(begin, tmp_path, key):
+    text = f"""
+    [daemon:web]
+    command = sh -c "until test -e {{T}}/go; do sleep 0.02; done; exit 3"
+    post_stop = sh -c "touch {{T}}/ending; sleep 0.5"
+    {key}
+    """
+    script = f"touch {tmp_path}/go; until test -e {tmp_path}/ending; do sleep 0.02; done"
+    assert begin(text, "sh", "-c", script, options=["--strict"]).wait() == 125
+
+
 def test_logs_and_reasons_are_kept(run, tmp_path):
     text = """
     [daemon:web]
