@@ -8,12 +8,18 @@ from lowsuper.core.daemon import AwaitingPidfile, Starting, Stopping
 from lowsuper.core.daemon.states import CRASHED, UNREADY
 from lowsuper.core.events import Dispatch, StopIfRunning
 from lowsuper.core.master import start_order, survivors
-from lowsuper.core.master.conditions import has_finished, is_inactive, is_start_pending
+from lowsuper.core.master.conditions import (
+    has_finished,
+    is_going_down,
+    is_inactive,
+    is_start_pending,
+)
 from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.master.states import (
     BOOTING,
     NONE,
     RELOADING,
+    START,
     STARTED,
     STOPPING,
     MasterState,
@@ -21,7 +27,7 @@ from lowsuper.core.master.states import (
 from lowsuper.core.spec.index import index_of
 lazy from lowsuper.core.daemon import State
 lazy from lowsuper.core.master import disabled, legion
-lazy from lowsuper.core.master.states import Actions, Daemons, Result
+lazy from lowsuper.core.master.states import Actions, Daemons, NameSet, Result
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
@@ -101,7 +107,22 @@ def is_drained(state: MasterState, daemons: Daemons) -> bool:
     """Return whether every process that a reload or shutdown stops has exited."""
     if state.kept and state.phase == STOPPING:
         return False
-    return state.active_count <= len(survivors.find_active(state, daemons))
+    ignored = survivors.find_active(state, daemons)
+    if state.tasks[1:] == (START,):  # no hook relies on the exit of every daemon
+        ignored |= _find_leaving(state, daemons)
+    return state.active_count <= len(ignored)
+
+
+def may_start_all(state: MasterState, daemons: Daemons) -> bool:
+    """Return whether no stop is in progress that began late, as while the hooks were running."""
+    ending = {name for name in state.reload.survivors if is_going_down(daemons.get(name))}
+    return ending.union(state.order.stopping) <= _find_leaving(state, daemons)
+
+
+def _find_leaving(state: MasterState, daemons: Daemons) -> NameSet:
+    """Return the daemons that an operator has stopped. One may take hours to finish its work."""
+    stopped = state.order.stopping.intersection(state.manually_stopped)
+    return frozenset(name for name in stopped if is_going_down(daemons.get(name)))
 
 
 def start_all(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
