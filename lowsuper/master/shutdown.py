@@ -6,7 +6,7 @@ from collections.abc import Collection, Container
 
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import is_inactive
-from lowsuper.core.master.states import STOP
+from lowsuper.core.master.states import ENDED, STOP, STOPPING
 lazy from lowsuper.core.supervisor import Supervisor
 lazy from lowsuper.linux.loop import EventLoop
 
@@ -53,18 +53,32 @@ class OrderedShutdown:
         states = self._supervisor.states
         if any(each.name in self._stopping for each in self._supervisor.master.kept):
             return
-        if self._stopping and all(is_inactive(states.get(name)) for name in self._stopping):
-            # This iteration's events are already processed, so use a timer to force another.
+        active = [name for name in self._stopping if not is_inactive(states.get(name))]
+        # This iteration's events are already processed, so use a timer to force another.
+        if self._stopping and not active:
             self._loop.set_timer(TIMER, self._loop.now(), self._advance)
+        elif self._has_started_again(active):
+            self._loop.set_timer(TIMER, self._loop.now(), self._stop_stage)
+
+    def _has_started_again(self, active: Collection[str]) -> bool:
+        """Return whether only daemons remain that another request has started since their stop."""
+        master = self._supervisor.master
+        if not active or master.phase in (STOPPING, ENDED):
+            return False
+        has_oneshot = any(self._supervisor.specs[name].kind == "oneshot" for name in active)
+        return not has_oneshot and {*active}.isdisjoint(master.manually_stopped)
 
     def _advance(self) -> None:
         """Stop the daemons of the next stage or, after the last one, the master."""
         if self._stages:
             self._stopping = self._stages.pop(0)
-            stop = ControlCommand(
-                "stop", self._stopping, self._requester, callers=self._spared, is_final=True
-            )
-            self._supervisor.post(stop)
+            self._stop_stage()
         else:
             self._stopping = ()
             self._supervisor.post(ControlCommand("shutdown", (), self._requester))
+
+    def _stop_stage(self) -> None:
+        stop = ControlCommand(
+            "stop", self._stopping, self._requester, callers=self._spared, is_final=True
+        )
+        self._supervisor.post(stop)

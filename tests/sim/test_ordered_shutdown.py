@@ -46,6 +46,14 @@ def test_client_outlasts_slow_and_smart_daemons():
     assert stop.world.code == 0
 
 
+def test_daemon_that_is_started_meanwhile_is_stopped_again():
+    stop = FinalStop(DB, WEB, daemon("other"), web=[Behaviour(stops_after=5 * SECOND)])
+    stop.run(2)
+    stop.world.steer("start", ("other",))
+    assert stop.run(10) == ["other", "web", "db", "other"]
+    assert stop.world.code == 0
+
+
 def test_client_stops_if_it_is_the_only_daemon():
     stop = FinalStop(CLIENT)
     assert stop.run(5) == ["client"]
