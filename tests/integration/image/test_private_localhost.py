@@ -109,6 +109,20 @@ def test_daemon_without_an_image_reaches_no_server_but_replaces_its_own_socket(h
     host.output(f"lowsuper run -q {OPTION} --allow-socket /run/a/agent app.ini -- true")
 
 
+def test_chmod_of_a_hidden_socket_spares_the_null_device(host):
+    serve = (
+        "import os, socket, time; "
+        'server = socket.create_server("/run/db", family=socket.AF_UNIX); '
+        "os.fork() or time.sleep(1000)"
+    )
+    host.output("mknod -m 666 /run/null c 1 3 && mount --bind /run/null /dev/null")
+    host.output(f"python -c '{serve}'")
+    chmod = "sh -c 'chmod 660 /run/db; test -c /run/db'"
+    host.write("[daemon:a]", "type = oneshot", "network = n", f"command = {chmod}", owner="root")
+    host.output(f"{RUN} {chmod}")
+    assert host.output("stat -c %a /dev/null") == "666\n"
+
+
 @both_users
 def test_hosts_other_addresses_are_out_of_reach(host, user):
     host.output(UPLINK)
