@@ -118,3 +118,9 @@ def test_release_whose_trial_is_stopped_has_not_succeeded(site):
     site.ticket = Ticket({}, is_apply=True)
     site.ticket.verdict = Verdict("stopped", "web-1")
     site.play("wait", "trigger job (3s) -> start job:v1, 2s done job")
+
+
+def test_apply_accepts_a_release_without_the_daemon_that_was_stopped_before(site):
+    site.play(BOOT, BAD, "stop web", "trigger job (3s) -> start job:v1, 2s done job")
+    site.ticket = Ticket({}, is_apply=True)
+    site.play("wait", "trigger job (3s) -> start job:v2, 2s done job")
