@@ -103,26 +103,33 @@ def is_replacing(state: MasterState) -> bool:
     return state.phase == RELOADING or len(order.waiting) > len(order.blocked) or bool(pending)
 
 
-def is_drained(state: MasterState, daemons: Daemons) -> bool:
+def is_drained(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:
     """Return whether every process that a reload or shutdown stops has exited."""
     if state.kept and state.phase == STOPPING:
         return False
     ignored = survivors.find_active(state, daemons)
     if state.tasks[1:] == (START,):  # no hook relies on the exit of every daemon
-        ignored |= _find_leaving(state, daemons)
+        ignored |= _find_leaving(spec, state, daemons)
     return state.active_count <= len(ignored)
 
 
-def may_start_all(state: MasterState, daemons: Daemons) -> bool:
+def may_start_all(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:
     """Return whether no stop is in progress that began late, as while the hooks were running."""
     ending = {name for name in state.reload.survivors if is_going_down(daemons.get(name))}
-    return ending.union(state.order.stopping) <= _find_leaving(state, daemons)
+    return ending.union(state.order.stopping) <= _find_leaving(spec, state, daemons)
 
 
-def _find_leaving(state: MasterState, daemons: Daemons) -> NameSet:
-    """Return the daemons that an operator has stopped. One may take hours to finish its work."""
+def _find_leaving(spec: MasterSpec, state: MasterState, daemons: Daemons) -> NameSet:
+    """Return the daemons that an operator has stopped, and that depend on no other.
+
+    One may take hours to finish its work. If it has dependencies, they must not start again
+    meanwhile, since one may be a migration.
+    """
     stopped = state.order.stopping.intersection(state.manually_stopped)
-    return frozenset(name for name in stopped if is_going_down(daemons.get(name)))
+    cohorts = index_of(spec).cohort_of
+    dependents = {name for name in stopped if name in cohorts and cohorts[name].nodes}
+    dependents.update(name for name, _ in state.order.former_dependencies)
+    return frozenset(name for name in stopped - dependents if is_going_down(daemons.get(name)))
 
 
 def start_all(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
