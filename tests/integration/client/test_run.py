@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import os
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -897,3 +898,34 @@ def test_message_does_not_wait_for_a_read_only_standard_error():
     finally:
         os.close(reader)
         os.close(writer)
+
+
+LOWSUPER = shlex.join(map(str, PROGRAM))
+DB = "[daemon:db]\ncommand = sleep 1000\n"
+STEP = "[daemon:step]\ntype = oneshot\nafter = db\n"
+DEPENDENT = "[daemon:web]\ncommand = sleep 1000\nrequires = db\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "unready"),
+    [
+        (f"{DB}{STEP}command = {LOWSUPER} stop db\n", "db"),
+        (f"{DB}{STEP}command = {LOWSUPER} stop db\n{DEPENDENT}requires = step\n", "web"),
+        (
+            f"[daemon:db]\ncommand = true\nrestart = never\nready = file:{{T}}/no\n{DEPENDENT}",
+            "web",
+        ),
+    ],
+    ids=["stopped", "stopped-requirement", "exited-requirement"],
+)
+def test_startup_fails_if_only_a_request_could_complete_it(run, text, unready):
+    result = run(text, "echo", "ran")
+    assert result.returncode == 125, result.stderr
+    assert f"{unready} is not ready" in result.stderr
+    assert result.stdout == ""
+
+
+def test_startup_step_may_stop_a_daemon_for_a_while(run):
+    step = f'command = sh -c "{LOWSUPER} stop db; {LOWSUPER} start db"\n'
+    result = run(f"{DB}{DEPENDENT}{STEP}{step}", "true")
+    assert result.returncode == 0, result.stderr
