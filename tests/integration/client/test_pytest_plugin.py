@@ -216,6 +216,13 @@ def test_timeout_in_native_toml_is_a_number_or_a_string(project, value):
     project(files, "-c", "pyproject.toml")
 
 
+@pytest.mark.slow
+def test_timeout_must_be_a_number(project):
+    files = {"services.ini": SERVICES, "test_a.py": "def test_a(services): pass\n"}
+    output = project(files, "-o", "lowsuper_timeout=nan", code=1)
+    assert "lowsuper_timeout = nan: must be a number" in output
+
+
 def read_failures(directory):
     """Return the names of the tests with a failure or an error in the JUnit report."""
     cases = ElementTree.parse(directory / "junit.xml").iter("testcase")
