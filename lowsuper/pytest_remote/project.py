@@ -24,6 +24,7 @@ class Version(NamedTuple):
     mode: int
     size: int = 0
     ctime: int = 0
+    target: str = ""  # of a link; it also changes with the links that it leads through
 
 
 def scan(path: Path, roots: Sequence[Path]) -> Iterator[tuple[Path, Version]]:
@@ -35,7 +36,9 @@ def scan(path: Path, roots: Sequence[Path]) -> Iterator[tuple[Path, Version]]:
             or (path.is_file() and not _is_below(path.resolve(), roots))
         ):
             status = path.stat()
-        if stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode):
+        if stat.S_ISLNK(status.st_mode):
+            yield path, Version(status.st_mode, target=_translate_link(path, roots))
+        elif stat.S_ISREG(status.st_mode):
             yield path, Version(status.st_mode, status.st_size, status.st_ctime_ns)
         elif stat.S_ISDIR(status.st_mode) and (path in roots or not _is_excluded(path)):
             yield path, Version(status.st_mode)
@@ -61,7 +64,7 @@ def _translate_link(path: Path, roots: Sequence[Path]) -> str:
     return os.path.relpath(target, path.parent.resolve())
 
 
-def _add(archive: tarfile.TarFile, path: Path, version: Version, roots: Sequence[Path]) -> None:
+def _add(archive: tarfile.TarFile, path: Path, version: Version) -> None:
     entry = tarfile.TarInfo(str(path).lstrip("/"))
     entry.mode = version.mode & ~(stat.S_ISUID | stat.S_ISGID)  # root owns the copy
     if not version.mode & stat.S_IWOTH:
@@ -74,7 +77,7 @@ def _add(archive: tarfile.TarFile, path: Path, version: Version, roots: Sequence
         return
     if stat.S_ISLNK(version.mode):
         entry.type = tarfile.SYMTYPE
-        entry.linkname = _translate_link(path, roots)
+        entry.linkname = version.target
     else:
         entry.type = tarfile.DIRTYPE
         entry.mode |= stat.S_IRWXU  # an unprivileged login must update and remove the contents
@@ -111,18 +114,18 @@ class ProjectCopy:
             self._connection.call("delete", paths=obsolete)
         if changed := sorted(current.items() - self.copied.items()):
             try:
-                self._send(changed, roots)
+                self._send(changed)
             except OSError as error:
                 raise MachineError(f"cannot copy the project: {error}; see lowsuper_copy") from None
         self.copied = current
 
-    def _send(self, files: list[tuple[Path, Version]], roots: Sequence[Path]) -> None:
+    def _send(self, files: list[tuple[Path, Version]]) -> None:
         with tempfile.TemporaryFile() as buffer:
             with tarfile.open(fileobj=buffer, mode="w") as archive:
                 for path, version in files:
                     # Local daemons could not read such a file either.
                     with suppress(FileNotFoundError, PermissionError):
-                        _add(archive, path, version, roots)
+                        _add(archive, path, version)
             buffer.flush()
             buffer.seek(0)
             self._connection.extract(buffer, self._destination)
