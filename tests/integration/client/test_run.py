@@ -929,3 +929,13 @@ def test_startup_step_may_stop_a_daemon_for_a_while(run):
     step = f'command = sh -c "{LOWSUPER} stop db; {LOWSUPER} start db"\n'
     result = run(f"{DB}{DEPENDENT}{STEP}{step}", "true")
     assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.parametrize(
+    ("text", "options"), [("", ()), (DB, ("--only", "step"))], ids=["all", "only"]
+)
+def test_command_follows_the_oneshots_despite_exit_when_done(run, text, options):
+    steps = f"exit-when-done = true\n[daemon:step]\ntype = oneshot\ncommand = true\n{text}"
+    result = run(steps, "echo", "ran", options=("--strict", *options))
+    assert result.returncode == 0, result.stderr
+    assert result.stdout == "ran\n"
