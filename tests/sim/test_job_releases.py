@@ -124,3 +124,10 @@ def test_apply_accepts_a_release_without_the_daemon_that_was_stopped_before(site
     site.play(BOOT, BAD, "stop web", "trigger job (3s) -> start job:v1, 2s done job")
     site.ticket = Ticket({}, is_apply=True)
     site.play("wait", "trigger job (3s) -> start job:v2, 2s done job")
+
+
+def test_apply_from_before_a_live_upgrade_does_not_accept_a_stop(site):
+    site.play(BOOT, BAD, "stop web")
+    site.tracker = ReleaseTracker()
+    site.ticket = Ticket({}, is_apply=True)
+    site.play("wait", "trigger job (3s) -> start job:v1, 2s done job")
