@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -121,6 +122,20 @@ def test_chmod_of_a_hidden_socket_spares_the_null_device(host):
     host.write("[daemon:a]", "type = oneshot", "network = n", f"command = {chmod}", owner="root")
     host.output(f"{RUN} {chmod}")
     assert host.output("stat -c %a /dev/null") == "666\n"
+
+
+def test_sockets_are_hidden_without_mount_setattr(host):
+    need(shutil.which("strace"), "strace")
+    serve = (
+        "import os, socket, time; "
+        'server = socket.create_server("/run/db", family=socket.AF_UNIX); '
+        "os.fork() or time.sleep(1000)"
+    )
+    host.output("mknod -m 666 /run/null c 1 3 && mount --bind /run/null /dev/null")
+    host.output(f"python -c '{serve}'")
+    strace = "strace -f -o /dev/null -e trace=mount_setattr -e inject=mount_setattr:error=ENOSYS"
+    chmod = "sh -c 'test -c /run/db && ! chmod 660 /run/db'"
+    host.output(f"{strace} lowsuper run -q {OPTION} -- {chmod}")
 
 
 @both_users
