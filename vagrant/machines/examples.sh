@@ -24,7 +24,7 @@ prepare_postgresql() {
 # Celery: an application with a file system broker and a beat schedule.
 prepare_celery() {
   [ ! -e /srv/app/tasks.py ] || return 0
-  install -d /srv/app
+  mkdir -p /srv/app
   install -d -o www-data -g www-data /srv/app/queue /srv/app/control
   cat >/srv/app/tasks.py <<'PYTHON'
 """A Celery application. Queue a task with: python3 -c 'import tasks; tasks.note.delay("hi")'"""
@@ -60,7 +60,7 @@ prepare_cron() {
 # gunicorn: an application behind nginx, at http://localhost/
 prepare_gunicorn() {
   [ ! -e /srv/app/app.py ] || return 0
-  install -d /srv/app
+  mkdir -p /srv/app
   cat >/srv/app/app.py <<'PYTHON'
 def app(environ, start_response):
     start_response("200 OK", [("Content-Type", "text/plain")])
@@ -78,7 +78,7 @@ NGINX
 # Node: a server, http://localhost:3000/
 prepare_node() {
   [ ! -e /srv/site/server.js ] || return 0
-  install -d /srv/site
+  mkdir -p /srv/site
   cat >/srv/site/server.js <<'JAVASCRIPT'
 const http = require("http");
 const server = http.createServer((request, response) => response.end("Node answers\n"));
@@ -100,8 +100,10 @@ prepare_pm2() {
 # Sidekiq: an application without Rails. Queue a job with:
 #   cd /srv/app; ruby -r ./jobs.rb -e 'Note.perform_async("hi")'
 prepare_sidekiq() {
-  [ ! -e /srv/app/jobs.rb ] || return 0
-  install -d /srv/app/config /srv/app/tmp
+  for file in jobs.rb Gemfile config/sidekiq.yml; do
+    [ ! -e "/srv/app/$file" ] || return 0
+  done
+  mkdir -p /srv/app/config /srv/app/tmp
   install -d -o www-data -g www-data /srv/app/notes
   echo 'gem "sidekiq"' >/srv/app/Gemfile
   echo ':require: ./jobs.rb' >/srv/app/config/sidekiq.yml
@@ -123,7 +125,7 @@ RUBY
 prepare_delayed_job() {
   application=/var/apps/foobar
   [ ! -e "$application/script/delayed_job" ] || return 0
-  install -d "$application/script" "$application/log" "$application/tmp/pids"
+  mkdir -p "$application/script" "$application/log" "$application/tmp/pids"
   cat >"$application/script/delayed_job" <<'RUBY'
 #!/usr/bin/env ruby
 require "active_record"
