@@ -235,6 +235,8 @@ def test_variable_with_a_free_port_reaches_no_server(machine, start):
 
 def test_daemon_that_is_not_ready_is_explained(machine, masters):
     masters.begin(BROKEN, prefix=machine.network.prefix).wait_line("db: .*exited with 3")
+    (machine.directory / "found").mkdir()
+    (machine.directory / "found").chmod(0o755)
     done = machine.run("--timeout", "3s", "--keep-logs", "found", "touch", "touched")
     assert done.returncode == 125
     assert "exited with 3" in done.stderr
@@ -242,6 +244,7 @@ def test_daemon_that_is_not_ready_is_explained(machine, masters):
     assert "touch touched" in done.stderr
     assert not (machine.directory / "touched").exists()
     assert "the disk is full" in (machine.directory / "found/db.log").read_text()
+    assert (machine.directory / "found").stat().st_mode & 0o777 == 0o755
 
 
 @pytest.mark.slow
