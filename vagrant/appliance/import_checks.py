@@ -84,7 +84,8 @@ def _read_imports(archive: Archive, name: str, package: str) -> list[tuple[str, 
     entry = archive.find(name)
     try:
         tree = ast.parse(entry.data if entry else b"", name)
-        tree.body = [node for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)]
+        imports = [node for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)]
+        tree.body = [node for node in imports if not node.is_lazy]
         return list(list_imports(tree, package, deep=False))
     except (SyntaxError, ValueError, ImportError) as error:
         raise BuildError(f"/{name}: {error}") from None

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 import pytest
+from image import Archive, BuildError
+from import_checks import check_script
 from imports import list_needed
-from requirements import describe
+from requirements import describe, main
 from runtime import BASE_MODULES, LEGION_PACKAGES
 
 from lowsuper.config.daemon.keys import KEYS
@@ -100,3 +103,23 @@ def test_image_has_the_modules_that_are_imported_by_a_computed_name():
 def test_dropbear_may_combine_its_options(tmp_path, options, expected):
     needs = read_needs(tmp_path, f"[daemon:ssh]\ncommand = dropbear {options}")
     assert needs["generates_host_key"] == expected
+
+
+@pytest.mark.parametrize("option", ["", "--ini ", "--ini="])
+def test_nested_master_is_described(tmp_path, monkeypatch, capsys, option):
+    (inner := tmp_path / "inner.ini").write_text(f"[daemon:app]\ncommand = {PROGRAM}\n")
+    (outer := tmp_path / "init.ini").write_text(f"[daemon:a]\ncommand = lowsuper {option}{inner}\n")
+    monkeypatch.setattr("sys.argv", ["requirements.py", str(outer)])
+    assert main() == 0
+    files = [each["file"] for each in json.loads(capsys.readouterr().out)]
+    assert files == [str(outer), str(inner)]
+
+
+@pytest.mark.parametrize("statement", [b"import absent", b"from absent import name"])
+def test_script_may_lack_only_a_lazy_import(statement):
+    archive = Archive()
+    archive.file("lazy.py", b"lazy " + statement)
+    archive.file("eager.py", statement)
+    check_script(archive, "lazy.py")
+    with pytest.raises(BuildError, match="absent"):
+        check_script(archive, "eager.py")
