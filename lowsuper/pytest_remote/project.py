@@ -37,7 +37,8 @@ def scan(path: Path, roots: Sequence[Path]) -> Iterator[tuple[Path, Version]]:
         ):
             status = path.stat()
         if stat.S_ISLNK(status.st_mode):
-            yield path, Version(status.st_mode, target=_translate_link(path, roots))
+            target = _translate_link(path, roots)
+            yield path, Version(status.st_mode, status.st_size, status.st_ctime_ns, target)
         elif stat.S_ISREG(status.st_mode):
             yield path, Version(status.st_mode, status.st_size, status.st_ctime_ns)
         elif stat.S_ISDIR(status.st_mode) and (path in roots or not _is_excluded(path)):
