@@ -931,6 +931,12 @@ def test_startup_step_may_stop_a_daemon_for_a_while(run):
     assert result.returncode == 0, result.stderr
 
 
+def test_running_service_may_start_a_daemon_that_a_step_has_stopped(run):
+    agent = f'[daemon:agent]\nrequires = step\ncommand = sh -c "{LOWSUPER} start db; sleep 1000"\n'
+    result = run(f"{DB}{STEP}command = {LOWSUPER} stop db\n{agent}", "true")
+    assert result.returncode == 0, result.stderr
+
+
 @pytest.mark.parametrize(
     ("text", "options"), [("", ()), (DB, ("--only", "step"))], ids=["all", "only"]
 )
