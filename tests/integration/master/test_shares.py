@@ -87,9 +87,9 @@ def wait_first_scan(master, share):
 
 
 def crash_in_outage(masters, share, *names):
+    before = status(masters)  # by now, the master has done the work that follows its start
     share.is_hung = True
     time.sleep(0.2)  # a response counts for a moment
-    before = status(masters)
     for name in names:
         os.kill(before[name]["pid"], signal.SIGKILL)
     wait_state(masters, names, "starting")
