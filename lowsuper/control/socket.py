@@ -59,6 +59,17 @@ def open_control_socket(
     if path == NO_SOCKET:
         return None
     endpoint = Endpoint(path, "unix", path)
+    is_imported = False
+
+    def defers_client() -> bool:
+        nonlocal is_imported
+        if is_imported:
+            return server().will_free_slot()
+        # Importing the server and its handlers in one iteration would stall the loop for too long.
+        _ = ControlServer
+        is_imported = True
+        return True
+
     try:
         return ConnectionAcceptor(
             loop,
@@ -67,7 +78,7 @@ def open_control_socket(
             key="control",
             listen=lambda: Listener("bind", endpoint, *access(), guarded=True),
             on_client=lambda client: server().accept(client),
-            is_full=lambda: server().will_free_slot(),
+            is_full=defers_client,
             companions=instance_lock,
         )
     except KernelError as error:

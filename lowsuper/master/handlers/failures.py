@@ -7,7 +7,6 @@ from collections.abc import Generator
 from time import monotonic_ns, time_ns
 
 from lowsuper.control import describe
-from lowsuper.core.base.output_text import MAX_BYTES, bound
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Stopping, Up
 from lowsuper.core.daemon.transitions import ONESHOT
@@ -18,11 +17,11 @@ from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.lifecycle import PRE_START
 from lowsuper.core.spec.model import has_succeeded, matches_codes
 from lowsuper.log.master import format_rfc3339
-from lowsuper.master.handlers.failure_marks import FailedOutput, load_output
 from lowsuper.master.handlers.follow import OutputReader, with_stderr_log
 lazy from lowsuper.control import explanations
 lazy from lowsuper.control.probe_advice import explain_redirect, explain_refusal, explain_unproven
 lazy from lowsuper.control.server import ClientConnection
+lazy from lowsuper.core.base.output_text import MAX_BYTES, bound
 lazy from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.report.log_events import LogEvent
@@ -31,6 +30,7 @@ lazy from lowsuper.core.spec import model, publish, values
 lazy from lowsuper.core.spec.model import DaemonSpec
 lazy from lowsuper.master.handlers.bind_errors import explain_own_bind
 lazy from lowsuper.master.handlers.context import RequestContext
+lazy from lowsuper.master.handlers.failure_marks import FailedOutput, load_output
 
 WHY_LOG_TIMEOUT: Ns = 3 * SECOND
 
