@@ -38,6 +38,7 @@ pytestmark = pytest.mark.skipif(
 
 # Like python:3.15-slim, this is Debian 13 with a Python into which pip may install.
 BOOTSTRAP = """
+wheels=
 for part in mirrors packages python; do . "$0/vagrant/provision/$part.sh"; done
 download_host_python "$PWD/archives"
 unpack_python "$PWD/archives" "$PWD/python" /opt/python
