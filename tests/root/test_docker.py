@@ -43,6 +43,7 @@ for part in mirrors packages python; do . "$0/vagrant/provision/$part.sh"; done
 download_host_python "$PWD/archives"
 unpack_python "$PWD/archives" "$PWD/python" /opt/python
 bootstrap_debian trixie "$1" --quiet --format=tar --variant=essential --dpkgopt=force-unsafe-io \
+  --include=ca-certificates \
   --customize-hook='mv python "$1/opt" && cd "$1" &&
     chroot . /opt/python/usr/bin/python3.15 -m venv /usr/local &&
     rm -r usr/share/doc usr/share/locale usr/share/man'
