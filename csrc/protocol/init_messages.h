@@ -9,7 +9,8 @@
 /*
  * Each message is one packet on the SOCK_SEQPACKET socket that LOWSUPER_INIT_FD names in the
  * master's environment. The master sends the messages before PING; init sends the others. See
- * lowsuper-init(8).
+ * lowsuper-init(8). A custom master, which is run with the argument boot, can close the socket,
+ * and is then notified of a shutdown by SIGTERM.
  */
 enum lowsuper_init_op {
 	LOWSUPER_INIT_ALIVE = 1,	/* value: that of the PING, or 0 for "startup complete" */

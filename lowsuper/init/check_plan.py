@@ -10,6 +10,9 @@ fstab's check skips a write-protected disk. A reboot request is obeyed, except f
 background check.
 """
 
+# Of a disk's own keys, the last one decides. A check is skipped, with a message, if the disk is
+# mounted, except as a read-only root.
+
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record

@@ -4,6 +4,9 @@ When the carrier returns, a DHCP client drops an address that no server confirms
 seconds.
 """
 
+# Swap space and `random_seed` are not activated late. A disk that an operator has unmounted stays
+# unmounted.
+
 from __future__ import annotations
 
 import os

@@ -1,5 +1,8 @@
 """Lets the system's master run without its log file, which may be on a damaged disk."""
 
+# /dev/kmsg is a log that needs no disk, but the kernel limits its rate, and refuses writes of more
+# than about 1000 bytes.
+
 from __future__ import annotations
 
 import os

@@ -4,6 +4,9 @@ An unused mount point is made immutable; see ioctl_iflags(2). Unlike a placehold
 not mislead programs that read the mount table.
 """
 
+# The protection does not work on tmpfs before Linux 6.0, and is left out below /etc and after the
+# master has failed to start.
+
 from __future__ import annotations
 
 import os

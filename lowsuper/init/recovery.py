@@ -3,6 +3,9 @@
 A master that exits normally has stopped everything, so its successor starts from the beginning.
 """
 
+# A completed oneshot is repeated only if it was stopped, has a new command, belongs to a legion, or
+# depends on a plain daemon or a repeated oneshot, or if the master had dropped its privileges.
+
 from __future__ import annotations
 
 import os

@@ -4,6 +4,9 @@ There can be more files than descriptors, so a file is opened for a read, and fo
 rotation has moved it; see `positions`.
 """
 
+# For a search, the master only lists the parts of a log. The client selects the lines with
+# `log.search`, and reads the files itself if it can.
+
 from __future__ import annotations
 
 import os

@@ -1,5 +1,8 @@
 """Connects the `legion` package to the master. Imported only if a legion is configured."""
 
+# A former lord refuses connections to a daemon's TCP sockets, but still queues those to its Unix
+# sockets. The loss of a lease does not count for `max_restarts`.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping

@@ -7,6 +7,9 @@ The master's user can write it, and root reads it. So no path in it is ever open
 makes a master follow the link itself.
 """
 
+# A line holds the link, the accepted release, the previous release and the token of the closed
+# mark. Later elements are ignored. The file has the frame of INSTANCE.disabled.
+
 from __future__ import annotations
 
 import json

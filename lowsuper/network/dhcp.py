@@ -4,6 +4,8 @@ udhcpc needs about 1 MB of memory and is present on most appliances. It passes t
 argument and the lease in environment variables; see `udhcpc --help`.
 """
 
+# A lease also sets the search list, static routes and, without `mtu=`, the MTU.
+
 from __future__ import annotations
 
 import os

@@ -4,6 +4,9 @@ The recipes are used as printed, except that the test's hosts file names the tim
 serial port of QEMU stands in for the modem.
 """
 
+# Only one chronyd may run at a time. The recipe's set-clock must not create /run/chrony, or a
+# chronyd of another user refuses chronyc.
+
 from __future__ import annotations
 
 import re

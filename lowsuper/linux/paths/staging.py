@@ -8,6 +8,9 @@ The *mark* of an unfinished deployment is a staged link to the previous release.
 from the new link, so it applies from the instant of the switch, and until any other switch.
 """
 
+# A mark has the owner of the previous link, and is synced before the switch. On success,
+# `master.release_ledger` removes it if it may, and closes it in INSTANCE.releases.
+
 from __future__ import annotations
 
 import os

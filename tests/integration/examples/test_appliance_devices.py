@@ -3,6 +3,11 @@
 test_appliance_usb.py and test_debian_root.py in tests/vm run them in QEMU, but only on demand.
 """
 
+# The recipe opens a serial adapter through a link, because it can return under another name, and
+# sets -echo, or the port would send its input back. The recipe for a stick avoids `mount`, which
+# would mount only the first one. A disk without partitions is used whole. After a failed export,
+# the device is unhealthy until the stick is removed.
+
 from __future__ import annotations
 
 import os

@@ -3,7 +3,7 @@
 `plan` decides on a deployment, with `awaited`, `edits`, `retries` and `substitutes`. `apply` begins
 it, `attempts` lets running oneshots finish, and `rollout` replaces the daemons in turn, some with
 `overlap` or `pauses`. `trials` judges each new run, and `recovery`, `releases` and `rejected` deal
-with one that has failed. docs/design.rst follows a failed `apply` step by step.
+with one that has failed. The comment below follows a failed `apply` step by step.
 
 These are the words of a deployment. The first ten name fields of `core.master.states.Deployment`.
 
@@ -62,3 +62,22 @@ sibling, node, cohort (`core.spec.index`)
 connector (`config.daemon.networks`)
     The generated daemon net-NAME, which connects a private network to the host.
 """
+
+# A failed apply, step by step. Two replicas of web and a worker require the oneshot migrate. A new
+# file changes migrate and web, and the new web crashes after two seconds.
+# tests/sim/rules/deployments.txt has this scenario.
+#
+# 1. `plan` makes the plan. With `auto_revert`, each replica's entry holds its previous settings.
+# 2. `apply.begin` starts the new migrate. It puts both replicas into a rollout, and they are
+#    pinned: one that crashed now would return with the old code. The worker is spared.
+# 3. The migration succeeds, so the worker is no longer spared. `rollout.advance` gives web-1 its
+#    turn: it loses its pin, restarts, and is on trial and thus unproven. web-2 must wait until
+#    web-1 has passed and is fit.
+# 4. web-1 crashes. `rollout.on_run_failed` ends the rollout, with the outcome failed for web-1 and
+#    skipped for web-2, which has been serving all along.
+# 5. `recovery.on_run_failed` marks both replicas as undone, pins web-1 again and restarts it with
+#    its previous settings, on another trial. Its outcome becomes reverted, and `apply` fails. The
+#    migration is not undone.
+# 6. The pins, the outcomes and the two entries of the plan remain, so `status` and `diff` go on
+#    showing the failure. The next `apply` begins with web-1. When it has succeeded, `Deployment` is
+#    empty again.
