@@ -21,6 +21,7 @@ POLL_INTERVAL: Ns = SECOND // 100
 STOP_TIMEOUT: Ns = 5 * SECOND  # a process in uninterruptible sleep stops only when it wakes up
 
 
+# Nothing ends a pause if the master is killed, so a smart daemon then needs a SIGCONT by hand.
 class PauseHandler:
     """Tracks the clients that keep each daemon suspended."""
 
