@@ -184,6 +184,7 @@ class Job:
         """Add `run-env`, and report the rest of the job. See `Translator.find_port`."""
         config = self._config
         self._translator.find_port = find_port
+        # The `env` of the workflow, job and container counts. GitHub's own, such as CI, do not.
         container = self._job.get("container")
         for name, text in self._translate_env(self._read_env(container) | self._env, "env").items():
             self._add_variable(name, text, is_disabled=text is None)

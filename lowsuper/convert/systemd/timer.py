@@ -29,6 +29,7 @@ _WEEKS = {"1..7": "#1", "8..14": "#2", "15..21": "#3", "22..28": "#4", "7/1": "L
 _TERM = re.compile(r"(\d+)(?:\.\.(\d+))?(?:/(\d+))?", re.ASCII)
 _RANGES = {"minute": (0, 59), "hour": (0, 23), "day": (1, 31), "month": (1, 12)}
 _STARTUP_KEYS = ("OnBootSec", "OnStartupSec", "OnActiveSec")
+# Both become an interval that runs from one start to the next.
 _INTERVAL_KEYS = ("OnUnitActiveSec", "OnUnitInactiveSec")
 _SCHEDULE_KEYS = ("OnCalendar", *_STARTUP_KEYS, *_INTERVAL_KEYS)
 _REASONS = {
