@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Sequence
 from errno import EINVAL, ENOENT
+from stat import S_ISBLK
 from zlib import crc32
 
 from lowsuper.core.base.errors import LowsuperError
@@ -285,16 +286,25 @@ def _resolve_sources(
     images = {}
     for path in paths:
         real = devices.resolve_mount_point(path, by_target)
-        if real.startswith("/dev/"):
-            number = devices.device_number(real)
-            if number or not os.path.exists(real):
-                numbers[path] = number
-                continue
+        if real.startswith("/dev/") and not _is_other_file(real):
+            numbers[path] = devices.device_number(real)
+            continue
         # A file is another one, or becomes writable, when the file system that holds it does.
         target = max((each for each in by_target if is_within(real, each)), key=len, default="")
         holder = by_target.get(target)
         images[path] = f"file-on-{holder.device}-{holder.accepts_writes}" if holder else "file"
     return numbers, images
+
+
+def _is_other_file(path: str) -> bool:
+    """Return whether a path exists and is no block device.
+
+    One call decides both, because the kernel can create or remove a device node at any moment.
+    """
+    try:
+        return not S_ISBLK(os.stat(path).st_mode)
+    except OSError:
+        return False
 
 
 def _read_mounted_sources(table: Sequence[MountedFileSystem]) -> dict[str, str]:

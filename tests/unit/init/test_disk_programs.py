@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from itertools import chain, repeat
+from stat import S_IFBLK
 from types import SimpleNamespace
 
 import pytest
@@ -155,3 +158,21 @@ def test_repair_counts_only_if_the_disk_then_checks_clean(monkeypatch, codes, ex
     monkeypatch.setattr(jobs, "execute", lambda _: next(remaining) << 8)
     assert fsck.run(("fsck", "/dev/a")).outcome == expected
     assert not list(remaining)
+
+
+@pytest.mark.parametrize("presence", [(False, True), (True, False)], ids=["arrives", "leaves"])
+def test_device_that_changes_during_a_snapshot_is_no_image_file(monkeypatch, presence):
+    answers = chain(presence, repeat(presence[-1]))
+    real_stat = os.stat
+
+    def stat(path, **options):
+        if path != "/dev/late":
+            return real_stat(path, **options)
+        if not next(answers):
+            raise FileNotFoundError(path)
+        return SimpleNamespace(st_mode=S_IFBLK, st_rdev=os.makedev(254, 16))
+
+    monkeypatch.setattr(os, "stat", stat)
+    numbers, images = disks._resolve_sources(["/dev/late"], [])
+    assert list(numbers) == ["/dev/late"]
+    assert not images
