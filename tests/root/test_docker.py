@@ -28,6 +28,7 @@ from tests.support.hosts.images import require
 from tests.support.masters import ROOT, need, private_cgroup
 
 PLATFORMS = Path(os.environ.get("TEST_PLATFORMS", ""))
+# The tests replace the guide's base images with ones that are made from Debian's packages.
 GUIDE = (ROOT / "docs/containers.rst").read_text()
 PACKAGES = ("docker.io", "docker-cli", "docker-buildx", "docker-compose", "apparmor")
 TIMEOUT = 1800
@@ -346,4 +347,7 @@ def test_docker_run_as_a_daemon_leaves_no_container(docker):
 def test_compose_as_a_daemon_leaves_no_container(docker):
     docker.run("mkdir /srv/shop")
     docker.write("/srv/shop/compose.yaml", "services: {web: {image: shop}}\n")
+    # The master sees only Docker's client: its PID and memory, and status 130 after Compose's
+    # normal stop, without what the services print then. If post_stop is skipped, the containers run
+    # until the next pre_start. A restart of the engine is untested.
     supervise(docker, read_block("command = docker compose"))

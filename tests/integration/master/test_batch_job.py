@@ -47,6 +47,8 @@ def drain_node(master):
     ],
 )
 def test_status_of_the_guides_job(masters, step, upload, status):
+    # `run` waits only for a step that is a oneshot. Without `restart = never`, a failed one would
+    # start again just before `run` stops it.
     (command,) = re.findall(r"CMD (.*job\.ini.*)", (DOCS / "containers.rst").read_text())
     path = masters.write(JOB.format(step=step) + PROXY)
     _, *arguments = json.loads(command.replace("/etc/lowsuper/job.ini", str(path)))
