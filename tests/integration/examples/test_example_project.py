@@ -162,6 +162,7 @@ def test_django_recipe_in_the_guide_uses_the_private_database(tmp_path, monkeypa
     need(importlib.util.find_spec("pytest_django") is not None, "pytest-django")
     monkeypatch.setenv("DATABASE", str(tmp_path / "development"))
     guide = (ROOT / "docs" / "integration-tests.rst").read_text()
+    # The guide's worker is manual because its database does not exist when the daemons start.
     guide = guide.partition("\nDjango, and")[2]
     block = re.search(r"code-block:: ini\n\n((?:    .*\n)+)", guide)[1]
     conftest = re.search(r"code-block:: python\n\n((?:\n*    .*\n)+)", guide)[1]
