@@ -68,6 +68,11 @@ def check_alerts(directory, steps, expected, keys=""):
 
 def run_promtool(directory, series, checks):
     need(PROMTOOL.exists(), "promtool")
+    # `restarting` lasts for 1 to 20 minutes even after an outage of a few seconds, so the rules
+    # also ask how long the daemon has been up. Restart delays count as down. LowsuperOutage keeps
+    # firing until `restarting` ends, so that one outage pages once. An exit with status 0 is no
+    # failure, so only LowsuperRestarting fires for a loop of those, or of runs over 20 seconds.
+    # Frequent exits with a nonzero status from success_codes can trigger both.
     guide = (DOCS / "monitoring.rst").read_text(encoding="utf-8")
     [rules] = re.findall(r"    groups:\n(?:    .*\n)+", guide)
     (directory / "rules.yml").write_text(textwrap.dedent(rules))
