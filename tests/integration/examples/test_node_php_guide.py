@@ -187,6 +187,8 @@ def test_deployment_beside_another_site(shell):
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "busy"])
 def test_reload_fails_with_a_pool_that_cannot_start(shell, srv, is_busy):
     follow_php_part(shell)
+    # Each reload_command tests the file first, because an error would end php-fpm, and nginx would
+    # only log it. The sleep gives php-fpm a moment to handle the signal.
     (reload,) = re.findall(r"\$ (lowsuper reload php.*)", PHP_PART)
     file = srv / "shop/fpm.conf"
     good = file.read_text()
