@@ -19,6 +19,9 @@ MAX_RESCUED_BYTES = 4 << 20
 STDERR = "/proc/self/fd/2"
 
 
+# Lines are dropped while a directory is missing. With `log-mkdir`, the first reopening after a
+# dropped line creates it. Only the logger notices by itself that it is back; a relay needs a
+# reload.
 class Recovery:
     """Calls a function that replaces files, and again when a directory that it lacked appears."""
 

@@ -17,6 +17,8 @@ def share_pipe(fd: int) -> None:
             os.fchmod(fd, S_IMODE(os.fstat(fd).st_mode) | 0o022)
 
 
+# To open /dev/stdout, a daemon with `log_direct` needs write access to its log. An acl(5) grants
+# that only for a new file.
 def allow(fd: int, uid: int) -> bool:
     """Try to let a user reopen a descriptor, and return whether that user can."""
     if _can_reopen(fd, uid):

@@ -15,6 +15,8 @@ lazy from lowsuper.log.streams import LogStream
 _NAMINGS = (lib.LOWSUPER_LOG_FIXED, lib.LOWSUPER_LOG_NUMBERED, lib.LOWSUPER_LOG_TIME)
 
 
+# Another master's `log_direct` daemon, or a smart daemon without its master, does not notice a
+# rotation, and keeps writing to the backup.
 class FileRotations:
     """The rotation of each file for which any writer has set one."""
 

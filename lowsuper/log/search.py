@@ -18,6 +18,7 @@ from lowsuper.core.base.output_text import latest_stamp, skip_gap, split_lines
 CHUNK_SIZE = 1 << 20
 PIECE_SIZE = 64 << 10  # is filtered as a whole, unless it has a limit of the period
 SAMPLE_SIZE = 1024
+# Sampling misses a jump of the clock only if it is made up for by the next sample.
 MIN_SPAN = 512 << 10
 MAX_SPANS = 4096
 SMALL_LOG = 64 << 20  # is examined line by line

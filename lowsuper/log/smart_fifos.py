@@ -31,6 +31,8 @@ def _make_name(target: int) -> str:
     return f"{target}.{os.urandom(4).hex()}"
 
 
+# A pipe that is also open for reading confuses some programs, such as asyncio's
+# `connect_write_pipe`. They need a file with `log_direct`. `reload_command` gets such a pipe too.
 def create(directory: str, target: int) -> tuple[int, int]:
     """Return the relay's and the daemon's end of a new FIFO, or raise OSError."""
     name = _make_name(target)
@@ -50,6 +52,8 @@ def take_over(directory: str, target: int, name: str, source_fd: int) -> None:
         os.rename(name, _make_name(target), src_dir_fd=source_fd, dst_dir_fd=dir_fd)
 
 
+# A smart daemon blocks once both its relay and its master have been killed. The next master resumes
+# reading if the configuration file, the daemon and the pidfile have kept their names.
 def open_abandoned(directory: str, held: Sequence[int]) -> Iterator[tuple[int, int]]:
     """Yield the daemon's descriptor number and a borrowed read end of each FIFO without a relay.
 

@@ -4,6 +4,9 @@
  * Lines wait in a queue while the receiver is slow, and are dropped when the queue is full or there
  * is no receiver. The daemon's text always comes last in a record, with its control characters
  * escaped, so it can neither start another record nor set a field.
+ *
+ * Records keep their order only within a stream. A host name is resolved again after an error.
+ * After the daemon's exit, the receiver has 30 seconds, but must not pause for a second.
  */
 #define _GNU_SOURCE
 #include <errno.h>

@@ -50,6 +50,8 @@ _OPTIONAL = (
 )
 
 
+# A test of a path stays true if a running master has lost the permission to repeat it. A loop whose
+# body is `env = %(_)` skips empty lines and comments.
 class ControlBlock(Record):
     """An evaluated loop or conditional block.
 

@@ -331,6 +331,7 @@ class _JsonScanner:
                 yield number, key, text, False
 
 
+# JSON's null leaves a daemon key unset, but is 0 in an option.
 def _parse_json(text: str) -> Iterator[Section]:
     """Yield the line number, name and entries of each top-level JSON member."""
     scanner = _JsonScanner(text)

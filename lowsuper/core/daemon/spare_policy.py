@@ -14,6 +14,7 @@ lazy from lowsuper.core.base.units import RunId
 lazy from lowsuper.core.daemon import State
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
+# After a restart from a spare, ps(1) shows the time at which the spare was started.
 MAX_SPARES = 50
 
 

@@ -24,6 +24,8 @@ lazy from lowsuper.core.spec.model import MasterSpec
 MAX_SKIPPED_DELAY = 30 * SECOND  # a delay that can grow further may respect a rate limit
 
 
+# A oneshot that has given up, or has a longer delay, needs `start` and another `apply`. An `apply`
+# without changes succeeds without running a oneshot that has failed at boot.
 def find_retries(
     spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
 ) -> Names:
