@@ -55,6 +55,16 @@ def test_period_begins_again_after_a_restart(shell):
     assert time.monotonic() - started >= 1 + 3
 
 
+def test_wait_for_all_includes_a_manual_task_that_is_running(masters):
+    task = "[daemon:export]\ncommand = sleep 1000\ntype = oneshot\nstart = manual\n"
+    master = masters.start(f"[daemon:web]\ncommand = sleep 1000\n{task}")
+    assert masters.run("start", "--no-block", "export").returncode == 0
+    master.wait_started("export")
+    result = masters.run("wait", "--all", "--stable", "10ms", "--timeout", "0.3")
+    assert result.returncode == 124
+    assert "export" in result.stderr
+
+
 WITH_STOPPED = """\
 [lowsuper]
 edition = 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 
 import pytest
@@ -33,7 +34,7 @@ class Site:
         self.masters = masters
         (masters.directory / "app").write_text(PROGRAM)
         self.edit("first")
-        masters.start(f"[lowsuper]\nedition = 2\n{options}{text}")
+        self.master = masters.start(f"[lowsuper]\nedition = 2\n{options}{text}")
         with connect(masters) as client:
             client.start("web", timeout=DEADLINE)
         self.take_trace()
@@ -124,6 +125,16 @@ def test_correction_after_two_reverted_edits_needs_no_apply(masters):
         assert site.apply(value) == (1, [f"web:{value}", "web:first"])
     site.edit("second")
     assert run(masters, "restart", "web")[0] == 0
+    wait_until((masters.directory / "trace").read_text, "web has not started")
+    assert site.take_trace() == ["web:second"]
+
+
+@pytest.mark.slow
+def test_sighup_starts_the_correction_of_a_reverted_edit(masters):
+    site = Site(masters, f"{WEB}{ENVFILE}\n")
+    assert site.apply("fatal") == (1, ["web:fatal", "web:first"])
+    site.edit("second")
+    site.master.signal(signal.SIGHUP)
     wait_until((masters.directory / "trace").read_text, "web has not started")
     assert site.take_trace() == ["web:second"]
 

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import resource
 import signal
 import socket
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
+from lowsuper.process.signals import list_descendants
 from tests.support.events import Event
 from tests.support.hosts.jails import find_jail_init, is_namespace_init, make_root
+from tests.support.live.descriptors import read_idle_fds
 from tests.support.masters import (
     DEADLINE,
     PROGRAM,
@@ -263,6 +267,55 @@ def test_writers_have_the_rights_of_the_master_and_end_with_it(masters, root, op
     assert master.stop() == 0
     for pid in writers:
         wait_gone(pid)
+
+
+def list_open_files(first):
+    """Yield the target and the mount ID of each descriptor of a process and its descendants."""
+    for pid in (first, *list_descendants(first)):
+        targets = {}
+        with suppress(FileNotFoundError, ProcessLookupError):  # a worker may have exited
+            targets = read_idle_fds(pid)
+        for number, target in targets.items():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                details = Path(f"/proc/{pid}/fdinfo/{number}").read_text()
+                yield target, re.search(r"mnt_id:\s*(\d+)", details)[1]
+
+
+def test_no_process_in_the_jail_holds_a_file_of_the_host(masters, root):
+    """Through such a descriptor, root in the jail could reach what its mounts hide."""
+    options = ("logto = {T}/log", "log-maxsize = 1M", "metrics = {T}/metrics")
+    quiet = "[daemon:quiet]\ncommand = sleep 1000"
+    master = masters.begin(jail(root, *options, SPEAKER, ROTATED, quiet))
+    wait_text(root / "tmp/log", "said")
+    succeed(masters, "wait", "--all")
+    host_mounts = re.findall(r"(?m)^\d+", Path("/proc/self/mountinfo").read_text())
+    sockets = Path("/proc/net/unix").read_text()
+    (metrics,) = re.findall(rf"(\d+) {re.escape(str(masters.directory))}/metrics\n", sockets)
+    held = list(list_open_files(find_jail_init(master)))
+    assert {target for target, mount in held if mount in host_mounts} <= {"/dev/null"}
+    assert f"socket:[{metrics}]" not in dict(held)
+    assert len(held) > 10
+
+
+def test_log_of_a_read_only_jail_needs_no_state_directory(masters, root):
+    shared = masters.directory / "shared"
+    shared.mkdir()
+    options = ("namespace-readonly = true", "namespace-keep-mount = {T}/shared:/tmp")
+    masters.start(jail(root, *options, SPEAKER))
+    wait_text(shared / "log", "said")
+    assert "said" in succeed(masters, "logs", "app")
+    succeed(masters, "is-healthy")
+
+
+@pytest.mark.slow
+def test_repeated_run_adds_no_file_to_the_root(masters, root):
+    path = masters.write(jail(root, SPEAKER))
+    listings = []
+    for _ in range(2):
+        assert masters.launch("run", str(path), "--", "true").wait() == 0
+        masters.wait_orphans()  # the logger cleans up after the master's exit
+        listings.append(set(root.rglob("*")))
+    assert listings[1] == listings[0]
 
 
 def test_logger_is_not_bound_by_the_soft_limit_on_descriptors(masters, root):

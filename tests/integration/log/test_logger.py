@@ -209,6 +209,18 @@ def test_full_disk_does_not_block_and_is_recorded_in_the_log(masters, tmp_path, 
     wait_until(lambda: log.read_text() == expected, "the file does not say so")
 
 
+@pytest.mark.parametrize("keys", ["control = true", "restart = never\non_give_up = exit"])
+def test_ring_stays_out_of_the_output_of_a_master_that_its_daemon_ends(masters, keys):
+    """A ring is chosen for output that the readers of the master's log must not see."""
+    (masters.directory / "app").write_text("echo password hunter2; exit 3")
+    daemon = f"[daemon:app]\ncommand = sh app\nlog = ring\n{keys}\n"
+    master = masters.begin(f"[lowsuper]\nedition = 2\nstate-dir = {{T}}/state\n{daemon}")
+    master.wait_event("DaemonDied", name="app", status=3 << 8)
+    assert master.wait() != 0
+    master.wait_end_of_output()
+    assert "hunter2" not in master.text
+
+
 def test_ring_keeps_the_last_lines_and_survives(masters, tmp_path, done):
     text = writer("web", 0, 10_000, 100, done, log="ring:64k")
     master = start(masters, text)

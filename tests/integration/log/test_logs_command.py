@@ -6,9 +6,11 @@ import json
 import os
 import re
 import subprocess
+from io import BytesIO
 
 import pytest
 
+from tests.support.control import socket_of
 from tests.support.live.logs import daemon, logs
 from tests.support.masters import Master, needs_root, wait_text
 from tests.support.polling import wait_until
@@ -93,6 +95,24 @@ def test_follower_continues_where_the_stored_lines_end(masters, tmp_path):
     follower.wait_output(f" n{latest + 2}$")
     shown = [each.split()[1] for each in follower.lines if each.startswith("20")]
     assert shown[count : count + latest + 2] == [f"n{n + 1}" for n in range(latest + 2)]
+
+
+@pytest.mark.slow
+def test_pipe_gets_the_exact_bytes_of_a_log(masters, tmp_path):
+    text = b"\rstep 1\x1b]0;title\x07\rstep 2\x1b[K\nsplit\r\n\xff last\n"
+    (tmp_path / "web.log").write_bytes(text * 20000)  # more than a response can hold
+    masters.start(HEAD + daemon("sleep 1000", "log = {T}/web.log"))
+    command = [*Master.program, "logs", "web"]
+    environment = {**os.environ, "LOWSUPER_SOCKET": socket_of(masters)}
+    for copies in (1, 20000):
+        shown = subprocess.check_output([*command, f"--lines={3 * copies}"], env=environment)
+        assert shown == text * copies
+    command += ["--follow", "--lines=3"]
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as follower:
+        try:
+            assert [follower.stdout.readline() for _ in range(3)] == BytesIO(text).readlines()
+        finally:
+            follower.kill()
 
 
 def test_without_a_master_no_command_runs_and_lost_output_is_named(masters, tmp_path):
