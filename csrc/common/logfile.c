@@ -8,6 +8,7 @@
  *
  * A log belongs to root, but its daemon chooses the contents, and may rename or link it to a file
  * that root trusts. Each log therefore names its writers in extended attributes; see xattr(7).
+ * This protects neither a copy of the log, nor a log on a file system without such attributes.
  *
  * This file is linked into both the extension and the helper program.
  */

@@ -23,6 +23,9 @@ lazy from lowsuper.process.plan import UserIdentity
 
 def uses_accounts(spec: MasterSpec) -> bool:
     """Return whether the files of a jail, other than an image's, decide the IDs of a process."""
+    # A daemon that is not refused, because all IDs are numeric, it switches user itself or it has a
+    # capability such as dac_override, can still become root with a su inside the jail, and choose
+    # the groups of those who enter.
     jail = spec.jail
     if jail is None or jail.image or not jail.has_separate_root:
         return False

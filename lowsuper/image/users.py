@@ -12,6 +12,8 @@ def choose_user(
     root: str, user: str | None, group: str | None, image_user: str = ""
 ) -> tuple[str, str | None]:
     """Return the user and group to look up. `image_user` is the image's default, USER[:GROUP]."""
+    # Unlike in podman, root without a User field, and a named `uid` with `gid`, keep their
+    # supplementary groups.
     image_group = ""
     if user is None:
         user, _, image_group = image_user.partition(":")

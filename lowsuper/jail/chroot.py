@@ -83,6 +83,8 @@ def enter(
     Raises:
         KernelError: Setup failed partway, so the process must exit.
     """
+    # As in uWSGI, `chroot` or `pivot-root` alone runs no post-jail hook. The host's later mounts
+    # appear in the jail, except with `pivot-root`.
     flags = unshare_flags(jail)
     mount.unshare(flags & ~mount.NEWPID)
     if flags & mount.NEWNS:

@@ -34,6 +34,9 @@ def replacing_dev(jail: JailSpec, *, has_new_dev: bool) -> Iterator[None]:
 
     The block attaches the jail's mounts, with the standard /dev if `has_new_dev`.
     """
+    # With `namespace-privileged`, a jail gets the standard /dev only if its own is empty. Otherwise
+    # only root can usually write to /dev/shm, which breaks PostgreSQL unless
+    # `namespace-standard-mounts` is set.
     if not jail.is_confined:
         yield
         return

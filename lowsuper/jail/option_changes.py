@@ -34,6 +34,8 @@ def explain_refusal(before: MasterSpec, new: MasterSpec, diff: ConfigDiff) -> st
 
 
 def _needs_new_jail(field: str, before: MasterSpec, new: MasterSpec) -> bool:
+    # This includes a switched link in the source of a `namespace-keep-mount`, and with
+    # `namespace-image` a daemon's `hosts` or `hostname`, since all daemons share /etc/hosts.
     if field in IDENTITY_FIELDS:
         return not (before.master_as_root and new.master_as_root)
     if field == "hooks":

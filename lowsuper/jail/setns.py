@@ -69,6 +69,8 @@ def is_trusted(uid: int) -> bool:
 class NamespaceServer:
     """A socket server that sends a process's namespace descriptors to clients."""
 
+    # The socket is outside the jail and has mode 0600. A client does not inherit a `chroot`.
+
     def __init__(
         self,
         path: str,

@@ -118,6 +118,8 @@ def join(userns_fd: int) -> None:
 
     This clears the parent death signal, so the caller must set it again.
     """
+    # Root can then create tmpfs, devpts, overlay and bind mounts, but cannot mount disks. Mounting
+    # proc requires `ns_pid`.
     native.leave_keyring()
     mount.setns(userns_fd, mount.NEWUSER)
     os.setgroups([])
@@ -131,6 +133,7 @@ def clone_mapped(path: str, userns_fd: int, *, recursive: bool) -> int:
     Raises:
         KernelError: A file system in the tree does not support idmapped mounts.
     """
+    # ext4, XFS and Btrfs all support this since Linux 5.15, and tmpfs since 6.3.
     tree_fd = mount.clone_tree(path, recursive=recursive)
     try:
         mount.set_attributes(tree_fd, mount.ATTR_NODEV, path)

@@ -9,6 +9,9 @@ The master therefore only peeks at a message that carries descriptors. A short-l
 it and exits; see `lowsuper_discard`. To be closed, a socket is sent in such a message itself.
 """
 
+# Many slow descriptors still delay notifications and senders to `syslog-socket`, such as su(1).
+# Watchdogs do not expire meanwhile.
+
 from __future__ import annotations
 
 import os

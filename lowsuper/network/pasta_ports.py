@@ -34,6 +34,8 @@ def switch(pid: int, is_open: Mapping[HostPort, bool]) -> None:
     Raises:
         OSError: This process may not trace pasta, or filter its sockets.
     """
+    # A closed port stays bound. Changing the set of ports restarts pasta; if a revert does not
+    # bring the previous ones back, the user must restore the daemon's lines and apply again.
     with suppress_errno(ENOENT, ESRCH), closing_fd(open_pidfd(pid)) as pidfd:  # it has exited
         for number in os.listdir(f"/proc/{pid}/fd"):
             with (

@@ -399,6 +399,7 @@ def resolve_own_pidfile(path: str) -> str:
 
 def remove_own_pidfiles(paths: Iterable[str], log_line: Callable[[str], None]) -> None:
     """Remove the pidfiles that contain this process's pid, logging any errors."""
+    # An ordinary user's pidfile is emptied instead if that user cannot write its directory.
     for path in paths:
         try:
             reason = remove_pidfile(path, os.getpid())

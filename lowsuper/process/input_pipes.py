@@ -30,6 +30,7 @@ class InputPipes:
         A daemon that `survives` the master gets a descriptor that also counts as a writer, so that
         it does not read end-of-file when the master exits.
         """
+        # A new master has no write end for a daemon that it adopts, so `attach` cannot write to it.
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         opened.append(read_fd)
         os.set_blocking(write_fd, False)

@@ -117,6 +117,7 @@ def _open_files(plan: SpawnPlan, stack: ExitStack) -> tuple[FdSource, ...]:
 
 def _resolve_sources(plan: SpawnPlan, stack: ExitStack) -> list[tuple[SpawnMount, HostPath | None]]:
     """Return each mount with its source, if that is a path; see `step_sources` in mounts.c."""
+    # The master opens the sources, so one that does not respond blocks it.
     has_caps = (plan.caps or 0) & lib.LOWSUPER_FILE_CAPS and not plan.caps_are_limit
     is_unprivileged = bool(plan.uid) and not has_caps
     found: list[tuple[SpawnMount, HostPath | None]] = []

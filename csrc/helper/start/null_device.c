@@ -3,6 +3,10 @@
  *
  * /dev/stdout leads to the inode behind descriptor 1. If that is the host's /dev/null, a program
  * that hands its log to another user, as nginx does, changes the node for the whole host.
+ *
+ * Without the capabilities to create a node, the daemons share the master's. In a jail with its
+ * own root that the host's root has started, that is not the host's node. With namespace-user, the
+ * daemons cannot change it, and those that run as the jail's root write to a pipe instead.
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
