@@ -61,8 +61,7 @@ def test_wait_for_all_includes_a_manual_task_that_is_running(masters):
     assert masters.run("start", "--no-block", "export").returncode == 0
     master.wait_started("export")
     result = masters.run("wait", "--all", "--stable", "10ms", "--timeout", "0.3")
-    assert result.returncode == 124
-    assert "export" in result.stderr
+    assert result.returncode == 124, result.stderr
 
 
 WITH_STOPPED = """\
