@@ -49,6 +49,7 @@ def ends_pid_namespace() -> bool:
     if os.getpid() == 1:
         return True
     with suppress(OSError):
+        # Below two inits, or in a pod's shared namespace, this does not detect the container's end.
         return os.getppid() == 1 and _is_container_init() and _find_oldest_child() == os.getpid()
     return False
 

@@ -77,6 +77,7 @@ def _find_hidden_values(
 
     An application's own dotenv library keeps every variable that is already set.
     """
+    # Other files that the variables override, such as .env.testing, get no warning.
     path = f"{file}.local"
     # Frameworks do not read the local file in tests either.
     is_for_tests = any(f"{file}.{suffix}" in spec.dotenv_files for suffix in ("test", "testing"))

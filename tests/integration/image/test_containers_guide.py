@@ -167,6 +167,7 @@ def site(masters, tmp_path):
 
 def test_stack_serves_transfers_while_a_port_is_added_and_the_master_is_reexecuted(site):
     guide = (ROOT / "docs/containers.rst").read_text()
+    # With the guide's PGDATA, PostgreSQL 18 warns about /var/lib/postgresql, which is harmless.
     stack = guide.partition("write shop.ini")[2]
     block = stack.partition("[lowsuper]\n")[2].partition("\n.. code-block")[0]
     text = textwrap.dedent(block).replace("/srv", "{T}")

@@ -1,5 +1,7 @@
 """tests/constraints.txt agrees with pyproject.toml."""
 
+# The pins keep a new release of a tool from failing an unchanged commit.
+
 from __future__ import annotations
 
 import tomllib
