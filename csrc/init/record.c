@@ -157,10 +157,7 @@ void reset_failed_boots(const struct active_root *root)
 	write_sector(root->record, FAILURES_SECTOR, "", "");
 }
 
-/*
- * A boot has failed if it ends before the master is started, or in a reboot by --on-crash or
- * --start-timeout. A confirmed root that cannot be mounted or run gives way for that boot at once.
- */
+/* UPDATES in lowsuper-init(8) defines a failed boot. */
 void count_failed_boot(const struct active_root *root, int output)
 {
 	struct record record;

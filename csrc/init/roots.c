@@ -248,6 +248,7 @@ static int select_root(const struct roots *roots, int fd)
 	restore_spare(fd);
 	if (!mount_root(roots, good, fd))
 		return good;
+	/* The confirmed root cannot be mounted or run, so the other one serves for this boot. */
 	return mount_root(roots, other, fd) ? -1 : other;
 }
 

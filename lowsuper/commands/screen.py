@@ -74,6 +74,7 @@ def size(fd: int = 1) -> os.terminal_size:
         columns, lines = os.get_terminal_size(fd)
     except OSError:  # the terminal has hung up
         columns = lines = 0
+    # On a serial console, `stty rows 50 cols 132` sets another size.
     return os.terminal_size((columns or 80, lines or 24))
 
 

@@ -10,9 +10,6 @@ fstab's check skips a write-protected disk. A reboot request is obeyed, except f
 background check.
 """
 
-# Of a disk's own keys, the last one decides. A check is skipped, with a message, if the disk is
-# mounted, except as a read-only root.
-
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
@@ -146,6 +143,7 @@ def read_record(state: DiskState, disk: str) -> JobState:
 def find_fault(state: DiskState, disk: str) -> str:
     """Return why a disk must not be written to, as a phrase that follows its name, or ""."""
     record = read_record(state, disk)
+    # Of a disk's own keys, the last one decides.
     fault = _FAULTS.get(record.outcome, "")
     for check in list_checks(state, disk):
         job = state.job(check_key(check))
@@ -188,6 +186,7 @@ def find_busy(state: DiskState, check: Command, *, is_resumed: bool) -> str:
 
     A key that names no disk might check any, so once the boot has begun it needs all to be unused.
     """
+    # The check of a mounted disk is skipped with a message, except that of a read-only root.
     if named := state.named[check_key(check)]:
         return next((each for each in named if state.is_in_use(state.resolve(each))), "")
     return "a disk" if is_resumed and not state.busy.isdisjoint(state.media) else ""

@@ -4,9 +4,6 @@ An unused mount point is made immutable; see ioctl_iflags(2). Unlike a placehold
 not mislead programs that read the mount table.
 """
 
-# The protection does not work on tmpfs before Linux 6.0, and is left out below /etc and after the
-# master has failed to start.
-
 from __future__ import annotations
 
 import os
@@ -132,4 +129,5 @@ def _set_flag(fd: int, *, is_immutable: bool) -> None:
     with suppress(OSError):  # the file system is read-only or has no such flag
         (flags,) = _FLAGS.unpack(ioctl(fd, _GET_FLAGS, bytes(_FLAGS.size)))
         if bool(flags & _IMMUTABLE) != is_immutable:
+            # tmpfs has this flag only since Linux 6.0.
             ioctl(fd, _SET_FLAGS, _FLAGS.pack(flags ^ _IMMUTABLE))

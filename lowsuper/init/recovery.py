@@ -3,9 +3,6 @@
 A master that exits normally has stopped everything, so its successor starts from the beginning.
 """
 
-# A completed oneshot is repeated only if it was stopped, has a new command, belongs to a legion, or
-# depends on a plain daemon or a repeated oneshot, or if the master had dropped its privileges.
-
 from __future__ import annotations
 
 import os
@@ -69,6 +66,9 @@ def read_completed() -> dict[str, str]:
 
 def resume_completed(supervisor: Supervisor, commands: Mapping[str, str]) -> list[str]:
     """Mark the oneshots that need no rerun as done before the master boots; return their names."""
+    # A completed oneshot is repeated only if it was stopped, has a new command, belongs to a
+    # legion, or depends on a plain daemon or a repeated oneshot, or if the master had dropped its
+    # privileges.
     unchanged = [
         each
         for each in supervisor.spec.daemons

@@ -1,8 +1,5 @@
 """Connects the `legion` package to the master. Imported only if a legion is configured."""
 
-# A former lord refuses connections to a daemon's TCP sockets, but still queues those to its Unix
-# sockets. The loss of a lease does not count for `max_restarts`.
-
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
@@ -73,6 +70,7 @@ class LegionCallbacks:
         own = {x.endpoint for each in specs if each.legion == legion for x in each.listen}
         shared = {x.endpoint for each in specs if each.legion != legion for x in each.listen}
         if own - shared:
+            # This affects only TCP. Connections to a Unix socket are still queued.
             self._runs.resources.listen_sockets.stop_listening(own - shared)
 
     def fence(self, legion: str, until: Ns) -> None:

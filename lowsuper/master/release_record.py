@@ -7,9 +7,6 @@ The master's user can write it, and root reads it. So no path in it is ever open
 makes a master follow the link itself.
 """
 
-# A line holds the link, the accepted release, the previous release and the token of the closed
-# mark. Later elements are ignored. The file has the frame of INSTANCE.disabled.
-
 from __future__ import annotations
 
 import json
@@ -30,8 +27,10 @@ MAX_LINKS = 1000  # removed links are not forgotten otherwise, and a jail can re
 def load_known(beside: DisabledRecord) -> dict[str, KnownRelease]:
     """Return the entries by link. `beside` is the record of disabled daemons."""
     known = {}
+    # INSTANCE.releases has the same first and last line as INSTANCE.disabled.
     for line in _rename(beside).load(lambda _: None, parse=str):
         with suppress(ValueError, RecursionError):
+            # Further elements are ignored, so that a later release can add some.
             match json.loads(line):
                 case [str(link), str(accepted), str(previous), str(closed), *_]:
                     known[link] = KnownRelease(accepted, previous, closed)

@@ -4,8 +4,6 @@ udhcpc needs about 1 MB of memory and is present on most appliances. It passes t
 argument and the lease in environment variables; see `udhcpc --help`.
 """
 
-# A lease also sets the search list, static routes and, without `mtu=`, the MTU.
-
 from __future__ import annotations
 
 import os
@@ -103,6 +101,7 @@ def main(
             if event == "deconfig":
                 interface.release()
             else:
+                # A lease also sets the search list, static routes and, without `mtu=`, the MTU.
                 errors = interface.apply(lease, sets_mtu=name not in fixed_mtu)
     except OSError as error:
         if event != "deconfig" or error.errno != ENODEV:  # the address went with the interface

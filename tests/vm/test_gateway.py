@@ -4,9 +4,6 @@ The recipes are used as printed, except that the test's hosts file names the tim
 serial port of QEMU stands in for the modem.
 """
 
-# Only one chronyd may run at a time. The recipe's set-clock must not create /run/chrony, or a
-# chronyd of another user refuses chronyc.
-
 from __future__ import annotations
 
 import re
@@ -111,6 +108,8 @@ def build_gateway(directory, chronyc):
     additions = [*dict.fromkeys(re.findall(r"--add ([^\s`]+)", recipes))]
     additions += (
         "app:/usr/bin/app",
+        # Only one chronyd may run at a time, so keep-clock requires set-clock.
+        # If set-clock created /run/chrony, a chronyd of another user would refuse chronyc.
         f"{chronyc}:/usr/bin/chronyc",
     )
     options = [f"--add={directory / each}" for each in additions]

@@ -102,6 +102,8 @@ class IncludedFiles:
 
 def read_mode(path: Path) -> int:
     """Return the mode for a copy of a configuration or its directory. Only root may change them."""
+    # A copy belongs to root, so a program with `uid` that loads a .env of mode 600 itself fails.
+    # For Flask, `env = FLASK_SKIP_DOTENV=1` turns that loading off.
     return path.stat().st_mode & 0o755
 
 

@@ -174,6 +174,8 @@ class Machine:
 
     def power_off(self) -> None:
         """Press the power button and wait for QEMU to exit."""
+        # To do this by hand in a background run, create the FIFOs monitor.in and monitor.out, pass
+        # `--qemu=-monitor --qemu=pipe:monitor`, and write this command to monitor.in.
         self.command("system_powerdown")
         try:
             self.process.wait(STOP_TIMEOUT_S)

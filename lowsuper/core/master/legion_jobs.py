@@ -4,8 +4,6 @@ Such a run is never started later, because another node or the operator may have
 `legion.terms` decides which node answers for which due time.
 """
 
-# A former lord whose last run has failed keeps that problem until `reset-failed`.
-
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns

@@ -3,11 +3,6 @@
 test_appliance_usb.py and test_debian_root.py in tests/vm run them in QEMU, but only on demand.
 """
 
-# The recipe opens a serial adapter through a link, because it can return under another name, and
-# sets -echo, or the port would send its input back. The recipe for a stick avoids `mount`, which
-# would mount only the first one. A disk without partitions is used whole. After a failed export,
-# the device is unhealthy until the stick is removed.
-
 from __future__ import annotations
 
 import os
@@ -36,6 +31,7 @@ def run_script(script, root, *prefix):
 
 
 def test_export_fails_if_the_data_does_not_reach_the_stick(tmp_path):
+    # After a failed export, the device is unhealthy until the stick is removed.
     for name in ("data", "run/stick"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "data/log").write_text("12.5 kg\n")
@@ -68,6 +64,8 @@ def test_insertion_exports_to_the_largest_partition(tmp_path, bus, sizes, export
         (tmp_path / "sys" / bus / name / "size").write_text(f"{size}\n")
         (tmp_path / "sys/class/block" / name).symlink_to(f"../../{bus}/{name}")
         (tmp_path / "dev" / name).touch()
+    # The recipe uses mdev, because `mount` in [machine] would mount only the first stick. A disk
+    # without partitions is used whole.
     pattern, command = re.search(r"-(sd\S+) .* @(.*export)", GUIDE).groups()
     script = "cd dev; lowsuper() { readlink /dev/stick; }\n"
     script += "".join(f"(MDEV={x}; {command})\n" for x in sizes if re.fullmatch(pattern, x))
