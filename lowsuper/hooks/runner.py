@@ -5,6 +5,9 @@ keep running, because uWSGI hooks are commonly used to start programs. If it fai
 they are killed first. File and mount actions run in a worker (see `hooks.file_actions`).
 """
 
+# A shutdown kills a running hook, for which uWSGI would wait. A reload undoes the `cd` hooks before
+# it runs them again.
+
 from __future__ import annotations
 
 import os

@@ -120,6 +120,7 @@ def join(userns_fd: int) -> None:
     """
     # Root can then create tmpfs, devpts, overlay and bind mounts, but cannot mount disks. Mounting
     # proc requires `ns_pid`.
+    # Daemons cannot have a negative `nice` or `oom_score`, or exceed lowsuper's hard limits.
     native.leave_keyring()
     mount.setns(userns_fd, mount.NEWUSER)
     os.setgroups([])

@@ -6,6 +6,8 @@ The firewall decides there. Later packets stay on lo, so that they cost no more,
 on pasta. Unlike a rule of nftables, the filter survives a member that flushes the ruleset.
 """
 
+# With a firewall, new clients wait while pasta is down, because its interface is needed.
+
 from __future__ import annotations
 
 import socket

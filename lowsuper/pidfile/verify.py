@@ -5,6 +5,8 @@ view of the process, lowsuper's own record and the configured program. This modu
 `linux.process_identity`, `pidfile.file` and `pidfile.records` do the I/O.
 """
 
+# uWSGI accepts any live process, and starts a second copy if the pidfile is deleted.
+
 from __future__ import annotations
 
 lazy from typing import Literal
@@ -213,6 +215,8 @@ def _is_uwsgi_shell(process: ProcessInfo, text: str) -> bool:
 
     If /bin/sh is dash, the shell waits for the program and its pid is in the pidfile.
     """
+    # In uWSGI, the daemon's user writes this shell's PID, whereas lowsuper's master writes and
+    # removes the pidfile itself. An adopted shell is the main process until the first restart.
     is_shell = _basename(process.exe) in ("sh", "dash", "bash", "busybox")
     return is_shell and bool(text) and process.argv == ("/bin/sh", "-c", text)
 

@@ -4,6 +4,8 @@ The master starts it before the first daemon with a cgroup kill domain and contr
 socket.
 """
 
+# When uWSGI's master is killed, the children of its daemons survive.
+
 from __future__ import annotations
 
 import os

@@ -68,6 +68,7 @@ def strip_comment(text: str) -> str:
     The file format supports neither, but both are common mistakes. This function is used for values
     that fail to parse as written.
     """
+    # uWSGI reads `umask = 022 ; comment` as 0200.
     ends = [at for mark in ";#" if (at := text.find(mark)) >= 0]
     value = text[: min(ends, default=len(text))].strip()
     is_quoted = len(value) > 1 and value[0] in "\"'" and value[0] == value[-1]

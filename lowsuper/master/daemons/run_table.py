@@ -43,6 +43,8 @@ class RunTable:
         Raises:
             KernelError: Too few descriptors are available (EMFILE).
         """
+        # A daemon takes two to six descriptors, and more for logs. At the master's hard limit,
+        # further starts are postponed.
         while True:
             try:
                 self.reserve.admit(name, self.current, self.count_stop_fds())
