@@ -21,6 +21,8 @@ lazy from lowsuper.core.spec.values import Endpoint
 lazy from lowsuper.linux import listener
 
 
+# Without permission to trace an adopted daemon, the master can restart the daemons that share its
+# socket only together.
 def recover(endpoint: Endpoint, pid: int, pidfd: int) -> bool:
     """Copy a socket from a process or a descendant, for the next `Listener` of its address.
 

@@ -52,8 +52,8 @@ def take_over(directory: str, target: int, name: str, source_fd: int) -> None:
         os.rename(name, _make_name(target), src_dir_fd=source_fd, dst_dir_fd=dir_fd)
 
 
-# A smart daemon blocks once both its relay and its master have been killed. The next master resumes
-# reading if the configuration file, the daemon and the pidfile have kept their names.
+# A smart daemon blocks once its master and its logger or relay have been killed. The next master
+# resumes reading if the configuration file, the daemon and the pidfile have kept their names.
 def open_abandoned(directory: str, held: Sequence[int]) -> Iterator[tuple[int, int]]:
     """Yield the daemon's descriptor number and a borrowed read end of each FIFO without a relay.
 

@@ -19,6 +19,8 @@ lazy from lowsuper.master.master import MasterProcess
 TIMER = "problems"
 
 
+# An idle master notices only at its next event or request that a running daemon's share hangs, or
+# that a signal has stopped a daemon that was adopted or has `ns_pid`.
 class ProblemReviewer:
     """Decides when the master looks at its own list of problems."""
 

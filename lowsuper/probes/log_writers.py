@@ -11,8 +11,8 @@ from lowsuper.linux.paths.safepath import canonical_path, locate_file
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
-# A program that opens its log itself to write the line needs an unshared file, without rotation,
-# `overlap` or `keep_children`.
+# A program that opens its log itself to write the line for a `log:` probe needs an unshared file,
+# without rotation, `overlap` or `keep_children`.
 class LogWriters:
     """Counts the configured writers of each log file, once for each configuration."""
 

@@ -10,8 +10,8 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns
 
 MINUTE: Ns = 60 * SECOND
-# After a smaller step forward, a job catches up with one run. After a smaller step back, no job
-# with a fixed hour is repeated.
+# If the clock is set forward by less than this, a job catches up with one run. If it is set back by
+# less, no job with a fixed hour is repeated.
 CORRECTION_THRESHOLD: Ns = 180 * MINUTE
 """A clock step this large is a correction, and skipped runs are not made up, as in cron(8)."""
 

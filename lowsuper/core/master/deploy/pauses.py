@@ -27,6 +27,8 @@ _EXTRA_UPTIME = 10 * SECOND  # beyond its trial, before a new release replaces t
 _TIMER = "pause"
 
 
+# With a `backoff` of over 30 seconds, `restart --rolling` may stop the last replica that works.
+# `apply` instead keeps the last old one until a new one has run for 10 seconds beyond its trial.
 def awaits_batch(spec: MasterSpec, rollout: Rollout, name: str, daemons: Daemons) -> bool:
     """Return whether no peer on the new release serves, but the short pause of one will end."""
     index = index_of(spec)
