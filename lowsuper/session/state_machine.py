@@ -255,6 +255,7 @@ def _on_signal(state: RunnerState, signal: int) -> Result:
     is_repeated = state.signals > 1
     match state.phase:
         case "waiting":
+            # The command has not started, so the run ends as if the signal had killed it.
             return _stop(state.replace(code=128 + signal))
         case "running" if not is_repeated:
             return state, (SignalCommand(signal),)

@@ -101,6 +101,7 @@ def convert_mount(values: ServiceValues, mount: Mount) -> None:
     source = mount.source
     is_device = source in values.volumes.devices
     # The option copy would also create a missing directory, such as that of an absent disk.
+    # As in Docker, a new volume starts with the image's files, unless it has `nocopy`.
     is_copied = (not mount.is_bind or (is_device and _is_empty(source))) and not has_nocopy(mount)
     if mount.is_bind:
         values.volumes.bound.add(source)

@@ -17,6 +17,8 @@ lazy from lowsuper.core.master.states import Names, NameSet
 lazy from lowsuper.core.spec.model import MasterSpec
 
 
+# `wait --all` and `exit-when-done` ignore such a daemon. If it is smart and still running, it is
+# neither adopted nor stopped.
 def is_left_out(spec: MasterSpec, state: MasterState, name: str) -> bool:
     """Return whether `--only` has left a daemon out, and nothing has started it since.
 
@@ -49,6 +51,7 @@ def find_requested_manual(spec: MasterSpec) -> Names:
     requested = set[str]()
     for name in spec.only:
         daemons = index.find_named(name)
+        # Naming a manual daemon starts it.
         if all(each.start == MANUAL for each in daemons):
             requested.update(each.name for each in daemons)
     return index.in_file_order(requested)
