@@ -16,7 +16,7 @@ import pytest
 from lowsuper.linux.discard import MAX_CHILDREN
 from tests.support.control import Client, socket_of
 from tests.support.hosts.jails import make_root
-from tests.support.masters import DEADLINE, children_of, name_of, needs_root, read_environ
+from tests.support.masters import DEADLINE, find_children, needs_root, read_environ
 from tests.support.pidfds import pidfd_open
 from tests.support.polling import wait_until
 
@@ -182,8 +182,8 @@ def test_blocked_processes_are_limited(masters, master, stack):
             with Client(socket_of(masters)) as client:
                 client.done("status")
         master.wait_line("notifications are delayed")
-        names = [name_of(pid) for pid in children_of(master.pid)]
-        assert names.count("lowsuper-close") <= MAX_CHILDREN
+        # A child that has exited is not blocked, although the master may not have reaped it yet.
+        assert len(find_children(master.pid, "lowsuper-close")) <= MAX_CHILDREN
         with Client(socket_of(masters)) as client:
             client.done("reexec")  # while connections are waiting to be closed
     expect_barrier(master, stack)
