@@ -117,11 +117,13 @@ def test_relative_log_is_followed_through_releases_with_few_workers(masters, tmp
 
     master = masters.start(release(0))
     follower = masters.launch("logs", "-f", "w")
-    for number in range(4):
+    for number in range(5):
         follower.wait_output(f"release{number}")
         apply(masters, release(number + 1))
-    follower.wait_output("release4")
-    wait_until(lambda: len(find_children(master.pid, "lowsuper-worker")) <= 2)
+    follower.wait_output("release5")
+    # A log is read until the reload after its last use. That of release 3 can still have been in
+    # use just after release 4 was loaded.
+    wait_until(lambda: len(find_children(master.pid, "lowsuper-worker")) <= 3)
 
 
 def test_events_of_a_selection_equal_those_that_everything_has_for_it(masters):
