@@ -12,9 +12,11 @@ from tests.support.masters import DEADLINE, needs_root
 from tests.support.polling import wait_until
 
 # It records its name and secret. `smoke` refuses the value typo, and `web` also the value fatal.
+# `web` is ready only after that record, so a slow start neither hides it nor passes the trial.
 PROGRAM = """
 test -z "$CREDENTIALS_DIRECTORY" || . "$CREDENTIALS_DIRECTORY/key"
 echo "$1:$TOKEN" >>trace
+test "$1" != web || echo >&4
 case $1:$TOKEN in
     smoke:typo | web:typo | web:fatal) exit 1;;
     web:*) exec sleep 1000;;
@@ -26,7 +28,7 @@ KEYS = [
     pytest.param(ENVFILE, id="envfile"),
     pytest.param(CREDENTIAL, marks=needs_root, id="credential"),
 ]
-WEB = "[daemon:web]\ncommand = exec sh app web\nmin_uptime = 0.5s\n"
+WEB = "[daemon:web]\ncommand = exec sh app web\nready = fd:4\nmin_uptime = 0.5s\n"
 
 
 class Site:
