@@ -99,6 +99,7 @@ def test_manual_daemon_runs_again_after_its_override_has_failed():
     mock = {"command": 'test -z "$BAD" && exec sleep 1000', "start": "manual", "restart": "never"}
     with lowsuper.launch({"mock": mock}) as master:
         master.start("mock")
-        with pytest.raises(lowsuper.ClientError), master.override("mock", env="BAD=1"):
+        keys = {"env": "BAD=1", "min_uptime": "1m"}  # a slow exit could pass the default trial
+        with pytest.raises(lowsuper.ClientError), master.override("mock", **keys):
             pytest.fail("the block was entered")
         assert master.status()["mock"].state == "running"
