@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 from functools import partial
 
@@ -10,7 +11,7 @@ import pytest
 
 from tests.support.hosts.jails import make_root
 from tests.support.masters import needs_root, send
-from tests.support.polling import wait_until
+from tests.support.polling import retry, wait_until
 
 IMPATIENT = """\
 from lowsuper.core.report import problem_alerts, problems
@@ -87,8 +88,7 @@ def test_lost_output_of_a_jail_alerts(masters, begin, tmp_path, option):
     head += "log-mkdir = false\n"  # or the reload would end the loss
     begin(head + "[daemon:web]\ncommand = while echo a line; do sleep 0.1; done\n")
     wait_until(lambda: (logs / "log").exists() and "a line" in (logs / "log").read_text())
-    (logs / "log").unlink()
-    logs.rmdir()
+    retry(lambda: shutil.rmtree(logs), OSError)  # a deleted log is created again
     wait_alerts(root / "alerts", "/output")
     assert masters.run("reload").returncode == 0
     wait_until(lambda: "output" in masters.run("is-healthy").stdout)
