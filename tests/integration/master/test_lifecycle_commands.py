@@ -208,9 +208,11 @@ def test_exiting_master_delivers_the_alert(masters, trace):
 
 @pytest.mark.parametrize(("number", "expected"), [(signal.SIGHUP, "sent\n"), (signal.SIGTERM, "")])
 def test_only_a_request_to_stop_cancels_the_last_alert(masters, trace, number, expected):
-    trace.touch()
+    # A short alert could finish before a slow master cancels it. Without the cancellation, a long
+    # one holds the master until ALERT_TIMEOUT, which exceeds the deadline of `wait`.
+    seconds = 1 if expected else 1000
     master = masters.begin(
-        f"[uwsgi]\non-failure = kill -{number:d} $(cat pid); sleep 1; echo sent >{trace}\n"
+        f"[uwsgi]\non-failure = kill -{number:d} $(cat pid); sleep {seconds}; echo sent >{trace}\n"
         "pidfile = pid\n[daemon:d]\ncommand = false\nrestart = never\non_give_up = exit\n"
     )
     assert master.wait() == 1
