@@ -18,11 +18,13 @@ stop_command = {GATE.format("; kill $MAINPID")}
 
 @pytest.mark.parametrize("words", ["reload web", "restart web", "stop web", "shutdown"])
 def test_command_returns_before_its_operation_ends(masters, words):
-    masters.start(WEB)
+    master = masters.start(WEB)
     assert run(masters, *words.split(), "--no-block")[0] == 0
     wait_file(masters.directory / "began")
     (masters.directory / "go").touch()
     wait_file(masters.directory / "ended")
+    if words == "shutdown":  # a kill after its guard has left would leak an empty cgroup
+        assert master.wait() == 0
 
 
 def test_reexec_returns_while_a_reload_command_delays_it(masters):
