@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Container
 from contextlib import closing
-from errno import ELOOP, ENOBUFS, ENODEV
+from errno import ELOOP, ENOBUFS, ENODEV, ENOENT
 from fcntl import ioctl
 from stat import S_ISBLK
 from struct import Struct
@@ -165,7 +165,7 @@ def _attribute(number: str, name: str) -> str:
 def resolve_mount_point(path: str, mount_points: Container[str]) -> str:
     """Resolve the symbolic links in an absolute path that are on the root file system."""
     walk = PathWalk(path)
-    with suppress_errno(ELOOP):
+    with suppress_errno(ELOOP, ENOENT):  # udev can remove a link between the two calls
         for current in walk:
             if current != "/" and current in mount_points:
                 break

@@ -176,3 +176,8 @@ def test_device_that_changes_during_a_snapshot_is_no_image_file(monkeypatch, pre
     numbers, images = disks._resolve_sources(["/dev/late"], [])
     assert list(numbers) == ["/dev/late"]
     assert not images
+
+
+def test_link_that_is_removed_during_a_snapshot_is_a_missing_device(monkeypatch):
+    monkeypatch.setattr(os.path, "islink", lambda path: path == "/dev/gone")
+    assert disks._resolve_sources(["/dev/gone"], []) == ({"/dev/gone": ""}, {})
