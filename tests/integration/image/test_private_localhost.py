@@ -104,7 +104,7 @@ def test_daemon_without_an_image_reaches_no_server_but_replaces_its_own_socket(h
         "servers.pop().close(); os.fork() or time.sleep(1000)"
     )
     host.output(f"mkdir /run/a && python -c '{serve}' /run/a/db /run/a/agent /run/a/stale")
-    script = "rm /run/a/stale && test -S /run/a/agent && test -c /run/a/db && exec sleep 1000"
+    script = "test -S /run/a/agent && test -c /run/a/db && rm /run/a/stale && exec sleep 1000"
     daemon = ("[daemon:migrate]", "network = n", f"command = sh -c '{script}'")
     host.write(*daemon, "ready = exec:test ! -e /run/a/stale", owner="root")
     host.output(f"lowsuper run -q {OPTION} --allow-socket /run/a/agent app.ini -- true")
