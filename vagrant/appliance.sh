@@ -16,6 +16,8 @@
 # .venv/appliance, or in the --output directory. The CPU is emulated unless you use "run --accel kvm".
 # The guest cannot open outgoing connections. The host can reach its SSH server and the ports given
 # with "run --port HOST:GUEST". Every subcommand accepts --help. See docs/appliance.rst.
+#
+# To press the power button, type Ctrl-A C on the terminal of "run", and enter system_powerdown.
 
 set -eu
 
