@@ -12,6 +12,8 @@ from lowsuper.core.report.releases import (
     list_independent,
     note_successes,
 )
+from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.values import OutputTarget
 from tests.sim import scenario
 
 BOOT = "boot web: release=/v1 replicas=2 v1; job: release=/v1 every=1h v1"
@@ -68,6 +70,14 @@ def site(monkeypatch):
 )
 def test_job_runs_the_accepted_release(site, steps, release):
     site.play(BOOT, *steps, f"trigger job (3s) -> start job:{release}, 2s done job")
+
+
+def test_resources_of_a_job_move_as_soon_as_the_release_is_accepted(site):
+    site.play(f"{BOOT} log=/old.log", f"{GOOD} log=/new.log (1s)")
+    master = site.operator.master
+    assert index_of(master.in_effect).by_name["job"].log == OutputTarget("file", "/old.log")
+    site.play("wait")
+    assert index_of(master.in_effect).by_name["job"].log == OutputTarget("file", "/new.log")
 
 
 @pytest.mark.parametrize("job", ["new: release=/v2 every=1h v2", "job: stop_first=true"])

@@ -31,6 +31,7 @@ def list_outcomes(*steps):
         (["apply web: v2"], []),
         (["apply web: release=/v2 (7s)"], ["/v1 /v2 deploying"]),
         (["apply web: release=/v2 --crash=0.5"], ["/v1 /v2 failed"]),
+        (["reload web: release=/v2 --crash=0.5"], ["/v1 /v2 failed"]),
         (["apply web: release=/v2 --crash=0.5", "stop web"], ["/v1 /v2 failed"]),
         (["apply web: release=/v2 --crash=0.5", "apply web: v2"], ["/v1 /v2 succeeded"]),
         (

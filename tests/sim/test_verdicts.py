@@ -7,15 +7,17 @@ import json
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Finished
+from lowsuper.core.daemon import Finished, Stopping, Up
+from lowsuper.core.daemon.states import CRASHED
 from lowsuper.core.events import ControlCommand
-from lowsuper.core.master import milestones
+from lowsuper.core.master import RUNNING, MasterState, milestones
 from lowsuper.core.master.tickets import FRESH_TICKETS, MAX_TICKETS, Ticket, Tickets
-from lowsuper.core.master.verdicts import MAX_RESTARTS, MAX_RETRIES, Goal
+from lowsuper.core.master.verdicts import MAX_RESTARTS, MAX_RETRIES, Goal, Judge
 from lowsuper.core.spec.values import Command
 from lowsuper.master.handlers.verdicts import VerdictDesk
 from tests.sim.clients import SUCCEEDED, Operator
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
+from tests.support.pure.config_world import load_text
 from tests.support.pure.sim_setups import GOOD
 
 STEP = SECOND // 10
@@ -81,6 +83,18 @@ def test_later_request_replaces_a_contrary_one(first, second, results):
 def test_failure_counts_although_a_retry_succeeds_before_the_client_asks():
     office = Office(daemon("web", min_uptime=2 * SECOND), web=[GOOD, CRASHING, GOOD])
     key = office.ask("restart", "web")
+    office.run(20 * SECOND)
+    assert office.world.state("web").ready
+    assert office.result(key) == "run"
+
+
+def test_start_fails_if_the_process_that_was_there_before_exits_too_early():
+    office = Office(daemon("web", min_uptime=2 * SECOND), web=[GOOD, CRASHING, GOOD])
+    office.ask("restart", "web")
+    office.run(SECOND // 2)
+    assert office.world.state("web").confirm_at
+    key = office.ask("start", "web")
+    assert office.result(key) == "open"
     office.run(20 * SECOND)
     assert office.world.state("web").ready
     assert office.result(key) == "run"
@@ -177,6 +191,17 @@ def test_start_follows_the_process_that_a_restart_has_begun_beside_its_own():
     office.ask("restart", "web", kind="overlap")
     office.run(30 * SECOND)
     assert office.result(key) == "succeeded"
+
+
+@pytest.mark.parametrize(("has_crashed", "result"), [(False, "open"), (True, "run")])
+def test_last_attempt_of_a_job_fails_beside_the_next_run_only_if_it_has_ended(has_crashed, result):
+    spec = load_text("[daemon:job]\ncommand = job\nevery = 1m\noverlap = true\n")
+    state = MasterState(phase=RUNNING).with_deployment(old_instances=(("job", "job~1"),))
+    running = Up(run=1, since=0, spawns=1, pid=7, ready=False)
+    crashed = Stopping(run=1, since=0, deadline=SECOND, started_at=0, spawns=1, pid=7, then=CRASHED)
+    daemons = {"job": running.replace(run=2, pid=8), "job~1": crashed if has_crashed else running}
+    outcome = Judge(spec, state, daemons).judge("job", Goal("start", run=1, retries=MAX_RETRIES))
+    assert ("open" if isinstance(outcome, Goal) else outcome.reason) == result
 
 
 @pytest.mark.parametrize(("command", "result"), [("new", "open"), ("newer", "reconfigured")])

@@ -563,6 +563,11 @@ def test_own_pidfile_that_is_lost_during_the_start_is_restored_at_readiness():
     assert of_kind(play.absent(left=True).done, WriteDaemonPidfile)
 
 
+def test_failed_readiness_probe_causes_no_lookup_of_the_own_pidfile():
+    play = Play(SMART2, Up(RUN, NOW, spawns=1, pid=77, ready=False))
+    assert not of_kind(play(NotReady(RUN, "nobody listens")).done, FindRunning)
+
+
 def test_daemonized_daemon_has_no_successor():
     """Its remaining processes are stopped immediately, regardless of its exit status."""
     play = up(SMART2)(Exited(RUN, None, has_processes=True)).absent(left=True)

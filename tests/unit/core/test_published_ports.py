@@ -12,6 +12,7 @@ from lowsuper.core.master.published_ports import (
     assign_ports,
     decide_pasta_ports,
     is_connected,
+    is_occasional,
     list_publishers,
 )
 from lowsuper.core.spec.model import connector_name
@@ -55,6 +56,14 @@ def list_inner_ports(spec, state, started, daemons):
 def test_port_is_bound_unless_its_daemon_is_idle(key, state, daemon, is_bound):
     spec = load_text(f"{LEGION}{WEB}{key}\n")
     assert list_inner_ports(spec, state, spec.daemons, {"web": daemon}) == [80] * is_bound
+
+
+@pytest.mark.parametrize(
+    ("key", "is_awaited"), [("", True), ("start = manual", False), ("legion = l", False)]
+)
+def test_network_waits_for_a_port_unless_its_daemon_runs_only_at_times(key, is_awaited):
+    member = load_text(f"{LEGION}{WEB}{key}\n").daemons[-1]
+    assert is_occasional(member) != is_awaited
 
 
 @pytest.mark.parametrize(("new", "port"), [(UP.replace(ready=False), 80), (UP, 81)])

@@ -46,3 +46,8 @@ def test_error_does_not_name_what_may_be_the_rest_of_a_password(text, is_named):
 
 def test_unset_variables_are_those_without_a_value_or_default():
     assert list_unset("$A ${B} ${C:-x} $D", {"D": ""}) == ["A", "B"]
+
+
+def test_only_the_first_hundred_unset_variables_are_kept():
+    names = [f"V{number}" for number in range(200)]
+    assert list_unset(" ".join(f"${name}" for name in names), {}) == names[:100]

@@ -10,6 +10,7 @@ from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.master.deploy import recovery, retries
 from lowsuper.core.master.pending import find_dropped
 from lowsuper.core.master.states import RUNNING
+from lowsuper.core.report.log_events import RecoveryStarted
 from tests.sim.scenario import Operator
 from tests.support.pure.config_world import load_text
 
@@ -21,6 +22,16 @@ def test_revert_starts_the_failed_replica_but_no_stopped_sibling():
     daemons = dict.fromkeys(names, Down(1))
     retreat = recovery._plan_retreat(IDLE, "web-2", names, set(names), daemons)
     assert (retreat.first, retreat.queue) == (("web-2",), ())
+
+
+def test_recovery_names_the_bystander_that_returns_with_the_failed_daemon():
+    operator = Operator()
+    operator.play("boot web: release=/v1 replicas=2; worker: release=/v1")
+    operator.play("apply web: release=/v2; worker: release=/v2 --crash=1")
+    own, other = operator.master.logged(RecoveryStarted)
+    assert (own.name, other.name) == ("worker", "worker")
+    assert "worker" not in own.action
+    assert "web" in other.action.split()
 
 
 def test_only_a_requirement_that_the_file_lacks_is_tracked_for_a_reverted_daemon():
