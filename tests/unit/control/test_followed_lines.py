@@ -1,0 +1,39 @@
+"""How the new output of a followed log becomes responses."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from itertools import chain, repeat
+from unittest.mock import Mock
+
+from lowsuper.control.protocol import ControlRequest
+from lowsuper.control.server import PARK
+from lowsuper.master.handlers.follow import MAX_LINE_SIZE, OutputReader
+
+
+def follow(*chunks):
+    """Return the lines of each response to the output that is read in these chunks."""
+    follower = Mock(gaps=0, start=None, **{"read_recent.return_value": b""})
+    follower.read.side_effect = chain(chunks, repeat(b""))
+    reader = OutputReader(Mock(**{"follow.return_value": follower}), None)
+    spec = Mock()
+    spec.name = "web"
+    request = ControlRequest("logs", lines=0, follow=True)
+    with closing(reader.follow_buffer(spec, request, Mock(is_last_turn=False), Mock())) as job:
+        _, *responses = b"".join(iter(job.__next__, PARK)).splitlines()
+    return [json.loads(each)["lines"] for each in responses]
+
+
+def test_lines_of_one_read_take_one_response():
+    assert follow(b"a\n" * 1000) == [["a"] * 1000]
+
+
+def test_line_is_held_until_it_is_whole():
+    chunks = b"\n", b"caf\xc3", b"\xa9\r\n\n\xe2\x82\nthe ", b"rest"
+    assert follow(*chunks) == [[""], ["café\r", "", "\udce2\udc82"]]
+
+
+def test_endless_line_is_split():
+    line = "x" * MAX_LINE_SIZE
+    assert follow(f"a\n{line}".encode(), b"y", b"z\n") == [["a"], [f"{line}y"], ["z"]]
