@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import re
 
-from lowsuper.check import command as check
-from lowsuper.check.doctor import command as doctor
 from lowsuper.commands.subcommands import COMMON_OPTIONS
-from lowsuper.convert import command as convert
+from lowsuper.core import usage_texts
 from lowsuper.core.verbs import SUBCOMMANDS
-from lowsuper.image import command as image
-from lowsuper.init import command as boot
-from lowsuper.jail import enter_command as enter
-from lowsuper.session import command as run
 
 _USAGES = {
-    "run": run.USAGE,
-    "check": check.USAGE,
-    "doctor": doctor.USAGE,
-    "convert": convert.USAGE,
-    "image": image.USAGE,
-    "enter": enter.USAGE,
-    "boot": boot.USAGE,
+    "run": usage_texts.RUN,
+    "check": usage_texts.CHECK,
+    "doctor": usage_texts.DOCTOR,
+    "convert": usage_texts.CONVERT,
+    "image": usage_texts.IMAGE,
+    "enter": usage_texts.ENTER,
+    "boot": usage_texts.BOOT,
 }
 _LONG_OPTION = re.compile(r"--([a-z][a-z-]+)")  # such as --keep-logs
 

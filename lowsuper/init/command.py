@@ -47,30 +47,11 @@ from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.reexec.execute import BOOT_REEXEC_VARIABLE
 from lowsuper.network.dhcp import install
 from lowsuper.process.plan import DEFAULT_PATH
+lazy from lowsuper.core import usage_texts
 lazy from lowsuper.core.saved_state import SavedInit
 lazy from lowsuper.init.early import main as plan
 lazy from lowsuper.master.reexec.resume import main as resume
 
-USAGE = """\
-usage: lowsuper boot [FILE] [--OPTION [VALUE]]...
-       lowsuper boot --plan
-
-Set up the system according to the [machine] section of FILE, then supervise
-its daemons until shutdown. This command is run by lowsuper-init.
-FILE defaults to /etc/lowsuper/init.ini. If the master cannot start with it,
-/etc/lowsuper/fallback.ini is used if it exists.
-
-With --plan, write the plan that lets lowsuper-init start daemons marked
-start = early before the master. Run it inside the root file system when
-building the system image.
-
-Kernel command line options:
-  lowsuper.config=FILE  use a different configuration file
-  lowsuper.single       start a shell on the console before booting
-  lowsuper.debug        log every boot step
-
-See lowsuper(8) and lowsuper-machine(5).
-"""
 CONFIG = "/etc/lowsuper/init.ini"
 SINGLE = "single"
 MAX_TRIAL_CRASHES = 3
@@ -91,7 +72,7 @@ def main(arguments: Sequence[str], serve: Callable[[Sequence[str], InitChannel],
     parser = OptionParser(arguments, (HELP, PLAN))
     option, _ = next(parser.parse_known(), (OPERAND, ""))
     if option == HELP.name:
-        sys.stdout.write(USAGE)
+        sys.stdout.write(usage_texts.BOOT)
         return 0
     if option == PLAN.name and not parser.remaining:
         return plan(CONFIG)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -27,6 +29,13 @@ def run_cli(capfd, *words):
 
 def test_help_without_a_topic_prints_usage(capfd):
     assert run_cli(capfd, "help") == (0, usage.USAGE, "")
+
+
+def test_search_for_an_option_loads_no_other_command():
+    program = "import sys, lowsuper.cli as c; c.main(['help', 'keep-logs']); print(*sys.modules)"
+    output = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert "--keep-logs is an option of run" in output
+    assert not re.findall(r"lowsuper\.(?:check|convert|image|init|jail|session)\.\S+", output)
 
 
 @pytest.mark.parametrize(("words", "fd"), [(["--help"], 1), ([], 2)])
