@@ -7,12 +7,11 @@ import json
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Finished, Stopping, Up
-from lowsuper.core.daemon.states import CRASHED
-from lowsuper.core.events import ControlCommand
-from lowsuper.core.master import RUNNING, MasterState, milestones
+from lowsuper.core.daemon import Finished
+from lowsuper.core.events import ControlCommand, StartTriggered
+from lowsuper.core.master import milestones
 from lowsuper.core.master.tickets import FRESH_TICKETS, MAX_TICKETS, Ticket, Tickets
-from lowsuper.core.master.verdicts import MAX_RESTARTS, MAX_RETRIES, Goal, Judge
+from lowsuper.core.master.verdicts import MAX_RESTARTS, MAX_RETRIES, Goal
 from lowsuper.core.spec.values import Command
 from lowsuper.master.handlers.verdicts import VerdictDesk
 from tests.sim.clients import SUCCEEDED, Operator
@@ -193,15 +192,24 @@ def test_start_follows_the_process_that_a_restart_has_begun_beside_its_own():
     assert office.result(key) == "succeeded"
 
 
-@pytest.mark.parametrize(("has_crashed", "result"), [(False, "open"), (True, "run")])
-def test_last_attempt_of_a_job_fails_beside_the_next_run_only_if_it_has_ended(has_crashed, result):
-    spec = load_text("[daemon:job]\ncommand = job\nevery = 1m\noverlap = true\n")
-    state = MasterState(phase=RUNNING).with_deployment(old_instances=(("job", "job~1"),))
-    running = Up(run=1, since=0, spawns=1, pid=7, ready=False)
-    crashed = Stopping(run=1, since=0, deadline=SECOND, started_at=0, spawns=1, pid=7, then=CRASHED)
-    daemons = {"job": running.replace(run=2, pid=8), "job~1": crashed if has_crashed else running}
-    outcome = Judge(spec, state, daemons).judge("job", Goal("start", run=1, retries=MAX_RETRIES))
-    assert ("open" if isinstance(outcome, Goal) else outcome.reason) == result
+@pytest.mark.parametrize(("own", "later", "result"), [(0, 3, "succeeded"), (3, 0, "run")])
+@pytest.mark.parametrize("later_lasts", [SECOND, 100 * SECOND])
+@pytest.mark.parametrize("is_in_progress", [False, True])
+def test_start_of_a_job_is_judged_by_its_own_run(is_in_progress, own, later, later_lasts, result):
+    spec = load_text("[daemon:job]\ncommand = job\nat = 0 3 * * *\noverlap = true\n")
+    own_run = Behaviour(lives=10 * SECOND, status=own << 8)
+    later_run = Behaviour(lives=later_lasts, status=later << 8)
+    office = Office(*spec.daemons, job=[own_run, later_run])
+    if is_in_progress:
+        office.world.ask(StartTriggered(("job",)))
+        office.run(SECOND)
+    key = office.ask("start", "job")
+    office.world.ask(StartTriggered(("job",)))
+    office.run(5 * SECOND)
+    assert office.world.state("job").run == 2
+    assert office.result(key) == "open"
+    office.run(10 * SECOND)
+    assert office.result(key) == result
 
 
 @pytest.mark.parametrize(("command", "result"), [("new", "open"), ("newer", "reconfigured")])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
 
+from lowsuper.core.base.aliases import is_alias_name
 from lowsuper.core.base.record import Record
 from lowsuper.core.master.pending import find_owner
 from lowsuper.core.master.states import MasterState
@@ -98,6 +99,7 @@ class Tickets:
         self._tickets: dict[str, Ticket] = {}  # the oldest is first
         self._open: dict[str, Ticket] = {}
         self._changed: set[str] = set()
+        self._old_runs: dict[str, State] = {}  # those among `_changed`, which may be gone by now
         self._is_all_changed = False
         self._judged = MasterState()  # as of the last judgement
         self.last_apply: Ticket | None = None  # the one that deploys the present configuration
@@ -132,6 +134,8 @@ class Tickets:
     def on_entered(self, name: str, state: State) -> None:
         """Record a daemon's new state. A quick stop can be over before the next judgement."""
         self.on_changed(name)
+        if self._open and is_alias_name(name):
+            self._old_runs[name] = state
         for ticket in self._open.values():
             if name in ticket.pending:
                 ticket.pending[name] = follow_restart(ticket.pending[name], state)
@@ -175,7 +179,7 @@ class Tickets:
         if state is before and not (self._changed or self._is_all_changed):
             return []
         is_all_changed = self._is_all_changed or _list_facts(before) != _list_facts(state)
-        judge = Judge(spec, state, daemons)
+        judge = Judge(spec, state, self._with_old_runs(daemons))
         changed: set[str] = set()
         if not is_all_changed:
             changed.update(self._changed, self._list_affected(before, state))
@@ -186,11 +190,17 @@ class Tickets:
                 names = [*ticket.reached, *ticket.pending] if is_all_changed else changed
                 ticket.advance(judge, names)
         self._changed = set()
+        self._old_runs = {}
         self._is_all_changed = False
         decided = [key for key, ticket in self._open.items() if not ticket.is_open]
         for key in decided:
             del self._open[key]
         return decided
+
+    def _with_old_runs(self, daemons: Daemons) -> Daemons:
+        """Add the last state of the old instances that the master has just forgotten."""
+        gone = {name: state for name, state in self._old_runs.items() if name not in daemons}
+        return {**daemons, **gone} if gone else daemons
 
     def blame(self, key: str, culprits: Mapping[str, str]) -> None:
         """Let a verdict name the daemon that has failed, and not one that this has stopped."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 from functools import cached_property
 lazy from typing import Literal
 
+from lowsuper.core.base.aliases import make_alias
 from lowsuper.core.base.record import Record
 from lowsuper.core.daemon import AwaitingPidfile, Backoff, Down, Finished, Starting, Stopping, Up
 from lowsuper.core.daemon.states import CRASHED, UNREADY
@@ -199,8 +200,11 @@ class Judge:
         return verdict
 
     def _judge_start(self, name: str, goal: Goal) -> Goal | Reached | Verdict:
+        joined = self._find_overlapped(name, goal.past)
+        if goal.kind == "start" and not goal.run and isinstance(joined, Up):
+            goal = goal.replace(run=goal.past)  # the request has found this run in progress
+        goal = follow_restart(goal, self._find_awaited(name, goal))
         current = self._daemons[name]
-        goal = follow_restart(goal, current)
         stage = find_pending(self._state, name).rollout
         is_overlapped = stage == "active" and 0 < goal.run < run_of(current)
         if is_overlapped and goal.kind in ("start", "restart", "launch"):
@@ -232,7 +236,7 @@ class Judge:
 
         If that exits before it is ready and is repeated at once, the next attempt decides.
         """
-        current = self._daemons[name]
+        current = self._find_awaited(name, goal)
         if 0 < goal.run < run_of(current) and self._is_old_instance(name, goal.run):
             goal = goal.replace(past=goal.run, run=0)  # it has not failed; follow its successor
         if 0 < goal.run < run_of(current):
@@ -252,6 +256,17 @@ class Judge:
                 return self._judge_inactive(name, goal, current, has_run=has_run)
             case _:
                 return goal
+
+    def _find_awaited(self, name: str, goal: Goal) -> State:
+        """Return the state that decides. A later run of a job does not replace the awaited one."""
+        overlapped = self._find_overlapped(name, goal.run)
+        return self._daemons[name] if overlapped is None else overlapped
+
+    def _find_overlapped(self, name: str, run: RunId) -> State | None:
+        """Return the state of a job's run if a later one has begun beside it."""
+        if not is_scheduled(self._configured[name]):
+            return None
+        return self._daemons.get(make_alias(name, run))
 
     def _is_old_instance(self, name: str, run: RunId) -> bool:
         """Return whether a run goes on beside the one that another request has started."""
