@@ -11,12 +11,14 @@ import pytest
 
 from lowsuper.core import events, master
 from lowsuper.core.daemon import Down, Starting, Up
+from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.deploy import rollout
 from lowsuper.core.master.pending import find_waiting
 from lowsuper.core.master.states import Rollout
 from lowsuper.core.master.tickets import Ticket, Tickets
 from lowsuper.core.master.verdicts import Goal
+from lowsuper.core.reload.changes import find_changed_fields
 from lowsuper.core.spec.model import ON_DEMAND, DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
 
@@ -138,3 +140,14 @@ def test_many_rollouts_move_on_in_several_steps():
     state, _ = rollout.advance(spec, state, states, 1, may_replace=True)
     assert 0 < len(state.deployment.queued) < len(names)
     assert state.delayed, "a timer continues with the others"
+
+
+def test_changed_daemon_is_compared_once_by_a_refresh():
+    old = TEMPLATE.replace(name="web")
+    new = old.replace(chdir="/srv")
+    table = DaemonTable(MasterSpec("test", daemons=(old,)))
+    table.states["web"] = Up(run=1, since=0, spawns=1, pid=100)
+    table.install(MasterSpec("test", daemons=(new,)))
+    comparison = trace_lines(lambda: find_changed_fields(old, new))
+    assert trace_lines(lambda: table.refresh("web")) < 2 * comparison
+    assert table.specs["web"] is old
