@@ -61,12 +61,17 @@ def divide(members: Mapping[str, Member]) -> tuple[list[list[str]], list[tuple[s
             if is_forced or not _has_conflict({x: members[x].ports for x in joined}):
                 groups |= dict.fromkeys(joined, joined)
     networks: list[list[str]] = []
+    network_ports: list[set[PortRange]] = []  # even a likely conflict keeps a group out
     for group in {id(each): each for each in groups.values()}.values():
-        free = next((each for each in networks if _fits(members, each, group)), None)
-        if free is None:
-            networks.append(list(group))
+        ports = {x for name in group for x in members[name].ports | members[name].likely_ports}
+        for network, taken in zip(networks, network_ports, strict=True):
+            if not any(find_conflicts({"network": taken, "group": ports})):
+                network.extend(group)
+                taken.update(ports)
+                break
         else:
-            free.extend(group)
+            networks.append(list(group))
+            network_ports.append(ports)
     numbers = {name: number for number, each in enumerate(networks) for name in each}
     pairs = ((name, other) for name, member in members.items() for other in member.uses)
     return networks, [(name, other) for name, other in pairs if numbers[name] != numbers[other]]
@@ -81,12 +86,3 @@ def _list_ties(members: Mapping[str, Member]) -> Iterator[tuple[str, str, bool]]
 
 def _has_conflict(ports: Mapping[str, Iterable[PortRange]]) -> bool:
     return any(find_conflicts({name: set(each) for name, each in ports.items()}))
-
-
-def _fits(members: Mapping[str, Member], network: list[str], group: list[str]) -> bool:
-    """Return whether a group can join a network without even a likely conflict."""
-
-    def list_ports(names: list[str]) -> list[PortRange]:
-        return [x for name in names for x in members[name].ports | members[name].likely_ports]
-
-    return not _has_conflict({"network": list_ports(network), "group": list_ports(group)})

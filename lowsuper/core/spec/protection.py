@@ -14,10 +14,10 @@ _SHARED_MEMORY = ("/dev/shm",)  # noqa: S108
 
 def is_below(path: str, directories: Iterable[str]) -> bool:
     """Return whether a path is one of the directories or inside one, disregarding links."""
-    return _as_prefix(path).startswith(tuple(map(_as_prefix, directories)))
+    return as_prefix(path).startswith(tuple(map(as_prefix, directories)))
 
 
-def _as_prefix(path: str) -> str:
+def as_prefix(path: str) -> str:
     """Return a path without "." and "..", in which each name is followed by one slash."""
     from_root = normalize_path("/", path).rstrip("/")
     return f"{from_root}/" if path.startswith("/") else f".{from_root}/"
