@@ -212,6 +212,34 @@ def test_start_of_a_job_is_judged_by_its_own_run(is_in_progress, own, later, lat
     assert office.result(key) == result
 
 
+def test_start_keeps_to_a_run_in_progress_that_fails_just_as_the_next_begins():
+    spec = load_text("[daemon:job]\ncommand = job\nat = 0 3 * * *\noverlap = true\n")
+    office = Office(*spec.daemons, job=[CRASHING, Behaviour(lives=SECOND)])
+    office.world.ask(StartTriggered(("job",)))
+    office.run(STEP)
+    key = office.ask("start", "job")
+    office.world.ask(StartTriggered(("job",)))
+    office.world.run(SECOND)  # nothing is judged meanwhile
+    office.run(5 * SECOND)
+    assert office.result(key) == "run"
+
+
+def test_start_of_a_job_does_not_fail_because_a_later_run_is_blocked():
+    job = "[daemon:job]\ncommand = job\nat = 0 3 * * *\noverlap = true\nrequires = db\n"
+    spec = load_text(f"[daemon:db]\ncommand = db\n{job}")
+    office = Office(*spec.daemons, job=[Behaviour(lives=10 * SECOND), GOOD])
+    key = office.ask("start", "job")
+    office.run(SECOND)
+    office.world.ask(StartTriggered(("job",)))
+    office.run(SECOND)
+    office.ask("stop", "db")
+    office.run(5 * SECOND)
+    assert office.world.state("job~1").pid
+    assert office.result(key) == "open"
+    office.run(5 * SECOND)
+    assert office.result(key) == "succeeded"
+
+
 @pytest.mark.parametrize(("command", "result"), [("new", "open"), ("newer", "reconfigured")])
 def test_only_other_settings_replace_a_deployment(command, result):
     def version(text):

@@ -149,6 +149,8 @@ class Judge:
             is_own_failure = isinstance(result, Verdict) and not result.is_replaced
             return result if is_own_failure else Verdict("shutdown", name)
         if isinstance(result, Goal) and goal.kind != "launch":
+            if self._find_overlapped(name, result.run) is not None:
+                return result  # an obstacle would only keep a later run from starting
             return self._find_obstacle(name) or result
         return result
 
@@ -200,11 +202,9 @@ class Judge:
         return verdict
 
     def _judge_start(self, name: str, goal: Goal) -> Goal | Reached | Verdict:
-        joined = self._find_overlapped(name, goal.past)
-        if goal.kind == "start" and not goal.run and isinstance(joined, Up):
-            goal = goal.replace(run=goal.past)  # the request has found this run in progress
-        goal = follow_restart(goal, self._find_awaited(name, goal))
         current = self._daemons[name]
+        goal = _join_job(self._configured[name], goal, current)
+        goal = follow_restart(goal, self._find_awaited(name, goal))
         stage = find_pending(self._state, name).rollout
         is_overlapped = stage == "active" and 0 < goal.run < run_of(current)
         if is_overlapped and goal.kind in ("start", "restart", "launch"):
@@ -348,6 +348,12 @@ def _watch(goal: Goal, current: State) -> Goal:
     # A start also waits for the `min_uptime` of a process that was there before.
     is_unconfirmed = goal.kind == "start" and isinstance(current, Up) and current.confirm_at
     return goal.replace(run=current.run) if current.run > goal.past or is_unconfirmed else goal
+
+
+def _join_job(daemon: DaemonSpec, goal: Goal, current: State) -> Goal:
+    """Let a start await the run that it finds in progress, before a later one can overlap it."""
+    may_join = goal.kind == "start" and not goal.run and daemon.overlap and is_scheduled(daemon)
+    return goal.replace(run=current.run) if may_join and isinstance(current, Up) else goal
 
 
 def follow_restart(goal: Goal, current: State) -> Goal:
