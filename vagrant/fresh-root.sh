@@ -193,7 +193,7 @@ reset_environment() {
   for name in $(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p'); do
     case $name in
     PIP_* | *_proxy | *_PROXY | LOWSUPER_COMPARE_FOR | LOWSUPER_EFFORT | LOWSUPER_REQUIRE_ALL | SEED) ;;
-    PYTEST_ADDOPTS | TEST_SKIP_LINTERS) ;;
+    PYTEST_ADDOPTS | TEST_SECOND_RUN) ;;
     *) unset "$name" ;;
     esac
   done

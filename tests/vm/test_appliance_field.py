@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 
-import pytest
 from built_appliances import CONFIG, build, call
 from emulator import create_root_disks
 from guide_appliance import LEASED, find_block, power_on, without_usb
@@ -38,7 +37,7 @@ def build_appliance(directory):
     (directory / "root.b").write_bytes(bytes(BLOCK) + image[BLOCK:])
 
 
-@pytest.mark.slow
+@on_demand
 def test_blank_disk_changed_address_update_power_cut_and_factory_reset(images, tmp_path):
     build_appliance(tmp_path)
     with (tmp_path / "data").open("wb") as disk:

@@ -56,7 +56,7 @@ AFTER_CRASH = (
 )
 
 
-@pytest.mark.slow
+@on_demand
 def test_console_login_oom_scores_and_a_crash_of_the_master(images, tmp_path):
     (check := tmp_path / "check").write_text(CHECK)
     check.chmod(0o755)

@@ -11,6 +11,7 @@ from built_appliances import call
 from bundles import build_bundle
 from guide_appliance import GUIDE, LEASED, find_block
 from image import QEMU, Archive, find_kernel
+from machine import on_demand
 from qemu import MINIMAL, PROCESSOR
 
 from tests.support.hosts.images import require
@@ -63,6 +64,7 @@ def make_target(target):
     (target / "usr/lib/modules").rename(target / "lib/modules")
 
 
+@on_demand
 def test_overlay_boots(images, tmp_path, tmp_path_factory):
     (tarball,) = build_bundle(tmp_path_factory).glob("*.tar.gz")
     (tmp_path / tarball.name).symlink_to(tarball)

@@ -156,7 +156,7 @@ def test_early_daemon_matches_a_normally_started_daemon(boot):
     guest.wait_off()
 
 
-@pytest.mark.slow
+@on_demand
 def test_early_daemons_are_killed_if_the_master_fails_to_start(boot):
     files = FILES | {"/usr/sbin/lowsuper": FAILS_ONCE, "/count": "2"}
     guest = boot_early(boot, DAEMONS, SHORT_SCRIPT, files=files)
@@ -177,7 +177,7 @@ def test_plan_of_another_configuration_is_left_alone(boot):
     guest.wait_off()
 
 
-@pytest.mark.slow
+@on_demand
 def test_early_daemon_is_stopped_gracefully_when_boot_is_aborted(boot):
     text = """
 [machine]

@@ -5,12 +5,11 @@ from __future__ import annotations
 import sys
 import time
 
-import pytest
-from machine import TIMEOUT, open_machine
+from machine import TIMEOUT, on_demand, open_machine
 
 from tests.support.guides import DOCS, Step, add_health_checks, parse_guide
 
-pytestmark = pytest.mark.slow
+pytestmark = on_demand
 
 
 def run_step(machine, step):
