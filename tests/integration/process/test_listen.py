@@ -169,16 +169,18 @@ def test_daemon_that_survives_keeps_its_socket(masters):
 
 
 @needs_root
-def test_socket_file_of_a_removed_smart_daemon_stays_while_it_runs(masters):
+def test_sockets_of_a_removed_smart_daemon_stay_while_it_runs(masters):
     masters.allow_survivors()
     path = masters.directory / "web.sock"
     other = "[daemon:other]\ncommand = sleep 600\n"
-    web = line("web", f"listen = {path}", "pidfile = {T}/web.pid", "daemonize = true")
+    port = free_port()
+    keys = (f"listen = {path}", f"listen = 127.0.0.1:{port}")
+    web = line("web", *keys, "pidfile = {T}/web.pid", "daemonize = true")
     pid = masters.start(other + web).pid_of("web")
     assert read_response(str(path)) == str(pid)
     masters.write(other)
     assert masters.run("apply").returncode == 0
-    assert read_response(str(path)) == str(pid)
+    assert read_response(str(path)) == read_response(("127.0.0.1", port)) == str(pid)
 
 
 def smart_replicas(address: str) -> str:

@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from lowsuper.client import ClientError
+from lowsuper.linux import native
 from tests.support.hosts.images import build_image, require
 from tests.support.hosts.sites import ROUTER, STUB, TCP, UDP, Stack, exchange
 from tests.support.masters import DEADLINE, needs_root, send, wait_file, wait_gone, wait_text
@@ -179,6 +180,20 @@ def test_port_moves_between_the_host_and_a_network(site):
             assert "nameserver" in retry(lambda: site.get(8080), subprocess.CalledProcessError)
     assert not site.master.has_event("DaemonDied")
     wait_file(site.directory / "run/test.resolv.conf", gone=True)
+
+
+@pytest.mark.parametrize("key", ["publish = 8080:80", "listen = 0.0.0.0:8080"])
+def test_port_moves_although_its_old_socket_has_a_copy(site, key):
+    """Each worker of the master has such a copy, until it gets its first turn on a CPU."""
+    client = site.start(f"{MEMBER}listen = 127.0.0.1:8080\nready = tcp:8080\n")
+    client.wait("web", timeout=DEADLINE)
+    pidfd = native.pidfd_open(pid_of(client, "web"))
+    site.stack.callback(os.close, pidfd)
+    site.stack.callback(os.close, native.lib.lowsuper_pidfd_getfd(pidfd, 3))
+    site.listen(pid_of(client, "web"), "", 80)  # or else the forwarder would reset the client
+    site.write(f"{MEMBER}{key}\n")
+    client.apply(wait=True, timeout=DEADLINE)
+    site.connect(site.host.pid, "127.0.0.1", 8080)
 
 
 @pytest.mark.slow
