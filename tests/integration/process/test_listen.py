@@ -183,6 +183,33 @@ def test_sockets_of_a_removed_smart_daemon_stay_while_it_runs(masters):
     assert read_response(str(path)) == read_response(("127.0.0.1", port)) == str(pid)
 
 
+@needs_root
+def test_removed_smart_daemon_keeps_a_shared_port_after_a_reexec(masters):
+    masters.allow_survivors()
+    port = free_port()
+    listen = f"listen = 127.0.0.1:{port}"
+    other = "[daemon:other]\ncommand = sleep 600\n"
+    web = line("web", listen, "pidfile = {T}/web.pid", "daemonize = true")
+    pid = masters.start(f"{other}{listen}\n{web}").pid_of("web")
+    masters.write(f"{other}{listen}\n")
+    assert masters.run("apply").returncode == 0
+    assert masters.run("reexec").returncode == 0
+    masters.write(other)
+    assert masters.run("apply").returncode == 0
+    assert read_response(("127.0.0.1", port)) == str(pid)
+
+
+def test_kept_process_keeps_a_port_that_its_daemon_gives_up(masters):
+    port = free_port()
+    command = f"sh -c '{SERVE} {{T}}/web.found & exec sleep 600'"
+    web = f"[daemon:web]\ncommand = {command}\nkeep_children = true\n"
+    masters.start(f"{web}listen = 127.0.0.1:{port}\n")
+    pid = found_by(masters)["pid"]
+    masters.write("[daemon:web]\ncommand = sleep 600\nkeep_children = true\n")
+    assert masters.run("apply").returncode == 0
+    assert read_response(("127.0.0.1", port)) == str(pid)
+
+
 def smart_replicas(address: str) -> str:
     keys = (f"listen = {address}", "pidfile = {T}/web%(replica).pid", "daemonize = true")
     return line("web", *keys, "replicas = 2", "min_uptime = 0")
