@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from lowsuper.control.worker import MAX_STREAMS
+from lowsuper.linux.local_files import CACHE_SECONDS
 from tests.support.control import Client, socket_of
 from tests.support.live.tracing import suspended
 from tests.support.masters import DEADLINE, need, needs_root
@@ -65,7 +66,9 @@ def test_hung_log_read_does_not_block_other_clients(masters, tmp_path, request_)
     place = tmp_path / "dead"
     place.mkdir()
     log = place / "web.log"
-    masters.start(WEB.format(f",log={log}"))
+    master = masters.start(WEB.format(f",log={log}"))
+    master.wait_idle()
+    time.sleep(CACHE_SECONDS)  # for so long, the master takes the directory to be still local
     server = DeadServer(place)
     try:
         with Client(socket_of(masters)) as client, Client(socket_of(masters)) as other:
