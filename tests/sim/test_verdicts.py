@@ -240,6 +240,97 @@ def test_start_of_a_job_does_not_fail_because_a_later_run_is_blocked():
     assert office.result(key) == "succeeded"
 
 
+OVERLAPPING_JOB = "[daemon:job]\ncommand = job\nat = 0 3 * * *\noverlap = true\n"
+
+
+def run_for(seconds, status=0):
+    return Behaviour(lives=seconds * SECOND, status=status << 8)
+
+
+def run_with_triggers(office, names, seconds):
+    """Let these jobs be due every two seconds."""
+    for _ in range(seconds // 2):
+        office.run(2 * SECOND)
+        office.world.ask(StartTriggered(names))
+
+
+@pytest.mark.parametrize(("own", "later", "result"), [(0, 3, "succeeded"), (3, 0, "trial")])
+@pytest.mark.parametrize("later_lasts", [1, 5, 100])
+@pytest.mark.parametrize("is_in_progress", [False, True])
+def test_rolling_restart_of_a_job_is_judged_by_its_own_run(
+    is_in_progress, own, later, later_lasts, result
+):
+    earlier = [run_for(100)] if is_in_progress else []
+    runs = [*earlier, run_for(9, own), run_for(later_lasts, later)]
+    office = Office(*load_text(OVERLAPPING_JOB).daemons, job=runs)
+    if is_in_progress:
+        office.world.ask(StartTriggered(("job",)))
+        office.run(SECOND)
+    key = office.ask("rolling-restart", "job", kind="deploy")
+    run_with_triggers(office, ("job",), 8)
+    assert office.world.state("job").run >= len(earlier) + 4  # the schedule goes on
+    assert office.result(key) == "open"
+    office.run(2 * SECOND)
+    assert office.result(key) == result
+    assert not office.world.supervisor.master.deployment.is_active
+
+
+@pytest.mark.parametrize(("own", "later", "result"), [(0, 3, "succeeded"), (3, 0, "trial")])
+def test_rolling_restart_runs_the_replicas_of_a_job_in_turn(own, later, result):
+    spec = load_text(f"{OVERLAPPING_JOB}replicas = 2\n")
+    first, second = (each.name for each in spec.daemons)
+    scripts = {first: [run_for(9, own), run_for(3, later)], second: [run_for(9)]}
+    office = Office(*spec.daemons, **scripts)
+    key = office.ask("rolling-restart", first, second, kind="deploy")
+    run_with_triggers(office, (first,), 8)
+    assert office.world.state(second).run == 0
+    run_with_triggers(office, (first,), 12)
+    assert office.world.state(second).run == (0 if own else 1)
+    assert office.result(key) == result
+
+
+def test_rolling_restart_of_a_service_does_not_wait_for_the_later_runs_of_a_job():
+    spec = load_text(f"{OVERLAPPING_JOB}[daemon:web]\ncommand = web\noverlap = true\n")
+    office = Office(*spec.daemons, job=[run_for(5)])
+    key = office.ask("rolling-restart", "job", "web", kind="deploy")
+    run_with_triggers(office, ("job",), 30)
+    assert office.result(key) == "succeeded"
+
+
+def test_rolling_restart_of_a_job_does_not_fail_because_a_later_run_is_blocked():
+    spec = load_text(f"[daemon:db]\ncommand = db\n{OVERLAPPING_JOB}requires = db\n")
+    office = Office(*spec.daemons, job=[run_for(9), GOOD])
+    key = office.ask("rolling-restart", "job", kind="deploy")
+    run_with_triggers(office, ("job",), 2)
+    office.ask("stop", "db")
+    run_with_triggers(office, ("job",), 4)
+    assert office.result(key) == "open"
+    office.run(4 * SECOND)
+    assert office.result(key) == "succeeded"
+
+
+def test_stop_ends_the_rolling_restart_of_an_overlapped_run():
+    office = Office(*load_text(OVERLAPPING_JOB).daemons, job=[run_for(9)])
+    key = office.ask("rolling-restart", "job", kind="deploy")
+    run_with_triggers(office, ("job",), 4)
+    office.ask("stop", "job")
+    office.run(10 * SECOND)
+    assert office.result(key) == "stopped"
+    assert not office.world.supervisor.master.deployment.is_active
+
+
+@pytest.mark.parametrize(("own", "later", "result"), [(0, 3, "succeeded"), (3, 0, "trial")])
+def test_apply_leaves_the_rolling_restart_of_a_job_with_its_run(own, later, result):
+    office = Office(*load_text(OVERLAPPING_JOB).daemons, job=[run_for(9, own), run_for(3, later)])
+    key = office.ask("rolling-restart", "job", kind="deploy")
+    run_with_triggers(office, ("job",), 4)
+    office.world.apply(config(*load_text(f"{OVERLAPPING_JOB}env = A=1\n").daemons))
+    run_with_triggers(office, ("job",), 4)
+    assert office.result(key) == "open"
+    office.run(2 * SECOND)
+    assert office.result(key) == result
+
+
 @pytest.mark.parametrize(("command", "result"), [("new", "open"), ("newer", "reconfigured")])
 def test_only_other_settings_replace_a_deployment(command, result):
     def version(text):

@@ -23,10 +23,10 @@ from lowsuper.core.master.conditions import (
 )
 from lowsuper.core.master.legion import is_disallowed
 from lowsuper.core.master.milestones import find_obstacles, is_gone, judge_launch
-from lowsuper.core.master.pending import find_pending, replacements_of
+from lowsuper.core.master.pending import find_overlapped_trials, find_pending, replacements_of
 from lowsuper.core.master.states import ENDED, SKIPPED, START, STOPPING
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
+from lowsuper.core.spec.model import ON_DEMAND, has_concurrent_runs, is_scheduled
 lazy from lowsuper.core.base.units import RunId
 lazy from lowsuper.core.daemon import State
 lazy from lowsuper.core.master.states import Daemons, MasterState
@@ -215,8 +215,18 @@ class Judge:
         if stage is None or not follows_stage:
             return self._judge_attempt(name, goal)
         if stage in _IN_PROGRESS:  # the trial decides
-            return goal.replace(stage=stage, run=0)
+            return goal.replace(stage=stage, run=self._find_tried_run(name))
         return Verdict("skipped" if stage == SKIPPED else "trial", name)
+
+    def _find_tried_run(self, name: str) -> RunId:
+        """Return the run on trial of a job that may be at a later run by its end, or else 0."""
+        is_on_trial = name in self._state.deployment.on_trial
+        if not (is_on_trial and has_concurrent_runs(self._configured[name])):
+            return 0
+        if alias := find_overlapped_trials(self._state).get(name):
+            return self._daemons[alias].run
+        current = self._daemons[name]
+        return current.run if isinstance(current, Starting | Up) else 0
 
     def _judge_launch(self, name: str, goal: Goal) -> Goal | Reached | Verdict:
         current = self._daemons[name]
@@ -352,7 +362,7 @@ def _watch(goal: Goal, current: State) -> Goal:
 
 def _join_job(daemon: DaemonSpec, goal: Goal, current: State) -> Goal:
     """Let a start await the run that it finds in progress, before a later one can overlap it."""
-    may_join = goal.kind == "start" and not goal.run and daemon.overlap and is_scheduled(daemon)
+    may_join = goal.kind == "start" and not goal.run and has_concurrent_runs(daemon)
     return goal.replace(run=current.run) if may_join and isinstance(current, Up) else goal
 
 
