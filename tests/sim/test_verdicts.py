@@ -279,7 +279,7 @@ def test_rolling_restart_of_a_job_is_judged_by_its_own_run(
 def test_rolling_restart_runs_the_replicas_of_a_job_in_turn(own, later, result):
     spec = load_text(f"{OVERLAPPING_JOB}replicas = 2\n")
     first, second = (each.name for each in spec.daemons)
-    scripts = {first: [run_for(9, own), run_for(3, later)], second: [run_for(9)]}
+    scripts = {first: [run_for(9, own), run_for(1, later)], second: [run_for(9)]}
     office = Office(*spec.daemons, **scripts)
     key = office.ask("rolling-restart", first, second, kind="deploy")
     run_with_triggers(office, (first,), 8)
@@ -299,13 +299,13 @@ def test_rolling_restart_of_a_service_does_not_wait_for_the_later_runs_of_a_job(
 
 def test_rolling_restart_of_a_job_does_not_fail_because_a_later_run_is_blocked():
     spec = load_text(f"[daemon:db]\ncommand = db\n{OVERLAPPING_JOB}requires = db\n")
-    office = Office(*spec.daemons, job=[run_for(9), GOOD])
-    key = office.ask("rolling-restart", "job", kind="deploy")
+    office = Office(*spec.daemons, daemon("web"), job=[run_for(9), GOOD])
+    key = office.ask("rolling-restart", "job", "web", kind="deploy")
     run_with_triggers(office, ("job",), 2)
     office.ask("stop", "db")
     run_with_triggers(office, ("job",), 4)
     assert office.result(key) == "open"
-    office.run(4 * SECOND)
+    office.run(15 * SECOND)
     assert office.result(key) == "succeeded"
 
 
@@ -319,12 +319,53 @@ def test_stop_ends_the_rolling_restart_of_an_overlapped_run():
     assert not office.world.supervisor.master.deployment.is_active
 
 
+@pytest.mark.parametrize(("command", "kind"), [("start", "start"), ("restart", "overlap")])
+@pytest.mark.parametrize(("own", "other", "result"), [(0, 3, "succeeded"), (3, 0, "run")])
+def test_start_of_a_job_is_not_judged_by_a_rolling_restart(command, kind, own, other, result):
+    replaced = [run_for(100)] if command == "restart" else []
+    runs = [run_for(9, other), *replaced, run_for(12, own), run_for(5, other)]
+    office = Office(*load_text(OVERLAPPING_JOB).daemons, job=runs)
+    office.ask("rolling-restart", "job", kind="deploy")
+    run_with_triggers(office, ("job",), 2)
+    office.run(SECOND)
+    key = office.ask(command, "job", kind=kind)
+    run_with_triggers(office, ("job",), 10)
+    assert office.result(key) == "open"
+    run_with_triggers(office, ("job",), 4)
+    assert office.result(key) == result
+
+
+@pytest.mark.parametrize(
+    ("command", "kind", "own", "later", "result"),
+    [("rolling-restart", "deploy", 0, 3, "succeeded"), ("restart", "restart", 3, 0, "run")],
+)
+def test_run_of_a_job_decides_although_the_next_begins_at_once(command, kind, own, later, result):
+    office = Office(*load_text(OVERLAPPING_JOB).daemons, job=[run_for(3, own), run_for(3, later)])
+    key = office.ask(command, "job", kind=kind)
+    office.run(2 * SECOND)
+    office.world.run(2 * SECOND)  # without a judgement, as within one turn of the loop
+    office.world.ask(StartTriggered(("job",)))
+    office.run(5 * SECOND)
+    assert office.result(key) == result
+
+
+def test_failed_rolling_restart_of_a_job_can_be_reset_while_runs_overlap():
+    office = Office(*load_text(OVERLAPPING_JOB).daemons, job=[run_for(5, 3), run_for(100)])
+    office.ask("rolling-restart", "job", kind="deploy")
+    run_with_triggers(office, ("job",), 8)
+    assert office.world.supervisor.master.deployment.outcomes
+    office.world.steer("reset-failed", ("job",))
+    office.run(SECOND)
+    assert not office.world.supervisor.master.deployment.outcomes
+
+
+@pytest.mark.parametrize("edit", ["true\nenv = A=1", "false"])
 @pytest.mark.parametrize(("own", "later", "result"), [(0, 3, "succeeded"), (3, 0, "trial")])
-def test_apply_leaves_the_rolling_restart_of_a_job_with_its_run(own, later, result):
+def test_apply_leaves_the_rolling_restart_of_a_job_with_its_run(own, later, result, edit):
     office = Office(*load_text(OVERLAPPING_JOB).daemons, job=[run_for(9, own), run_for(3, later)])
     key = office.ask("rolling-restart", "job", kind="deploy")
     run_with_triggers(office, ("job",), 4)
-    office.world.apply(config(*load_text(f"{OVERLAPPING_JOB}env = A=1\n").daemons))
+    office.world.apply(config(*load_text(OVERLAPPING_JOB.replace("true", edit)).daemons))
     run_with_triggers(office, ("job",), 4)
     assert office.result(key) == "open"
     office.run(2 * SECOND)

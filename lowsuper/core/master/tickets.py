@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
 
-from lowsuper.core.base.aliases import is_alias_name
+from lowsuper.core.base.aliases import is_alias_name, make_alias
 from lowsuper.core.base.record import Record
+from lowsuper.core.daemon import Finished
 from lowsuper.core.master.pending import find_owner
 from lowsuper.core.master.states import MasterState
 from lowsuper.core.master.verdicts import Goal, Judge, Reached, Verdict, Withdrawn, follow_restart
@@ -139,6 +140,8 @@ class Tickets:
         for ticket in self._open.values():
             if name in ticket.pending:
                 ticket.pending[name] = follow_restart(ticket.pending[name], state)
+                if isinstance(state, Finished):  # the next run of a job may begin at once
+                    self._old_runs[make_alias(name, state.run)] = state
 
     def on_loaded(self) -> None:
         """Record that the configuration has changed."""

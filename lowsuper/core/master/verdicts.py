@@ -206,6 +206,8 @@ class Judge:
         goal = _join_job(self._configured[name], goal, current)
         goal = follow_restart(goal, self._find_awaited(name, goal))
         stage = find_pending(self._state, name).rollout
+        if goal.kind != "deploy" and has_concurrent_runs(self._configured[name]):
+            stage = None  # the run that a rollout has begun may be another than the awaited one
         is_overlapped = stage == "active" and 0 < goal.run < run_of(current)
         if is_overlapped and goal.kind in ("start", "restart", "launch"):
             goal = _await_next_run(goal)
@@ -220,11 +222,11 @@ class Judge:
 
     def _find_tried_run(self, name: str) -> RunId:
         """Return the run on trial of a job that may be at a later run by its end, or else 0."""
+        if alias := find_overlapped_trials(self._state).get(name):
+            return self._daemons[alias].run
         is_on_trial = name in self._state.deployment.on_trial
         if not (is_on_trial and has_concurrent_runs(self._configured[name])):
             return 0
-        if alias := find_overlapped_trials(self._state).get(name):
-            return self._daemons[alias].run
         current = self._daemons[name]
         return current.run if isinstance(current, Starting | Up) else 0
 
