@@ -122,10 +122,7 @@ def reload(bed, checker, targets):
         checker.permit_restart(
             [subject], overlap=not is_ordered or recognize(subject) == "covering"
         )
-    # A retry can begin while the reload is prepared. The master kills a launch that it has not yet
-    # seen succeed, even that of a smart daemon.
-    retrying = [x for x in bed.subjects if x.state == "backoff" or x.is_set("crash")]
-    checker.permit_restart(each for each in retrying if each.has(*SMART))
+    checker.permit_aborted_launch(each for each in bed.subjects if each.has(*SMART))
     checker.permit_start(each for each in bed.subjects if each.state == "failed")
     _load(bed, "reload", [each for each in bed.subjects if not each.has(*SMART)])
 
