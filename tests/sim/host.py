@@ -86,6 +86,7 @@ class SmartRun:
     exit_reported: bool = False  # the main process's exit was reported
     over: bool = False  # the kill domain was reported empty
     outcome: bool = False  # the spawn outcome was reported
+    started: ExecOk | None = None
     written: int = 0  # PID written to the pidfile
     asked: bool = False
     killed: bool = False
@@ -397,8 +398,8 @@ class SimulatedSmartManager:
     def _execute(self, daemon_run: SmartRun, process: Process) -> None:
         if process.alive:
             daemon_run.outcome = True
-            ok = ExecOk(daemon_run.run, process.pid, 0, 0, "cgroup")
-            self.host.at(0, self.post, daemon_run, ok)
+            daemon_run.started = ExecOk(daemon_run.run, process.pid, 0, 0, "cgroup")
+            self.host.at(0, self.post, daemon_run, daemon_run.started)
             self.host.execute(process)
 
     def look(self, spec, run: int) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:

@@ -6,6 +6,7 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Down, Starting, Up
+from lowsuper.core.events import ExecOk
 from lowsuper.core.report.log_events import (
     DaemonAdopted,
     DaemonDied,
@@ -555,3 +556,20 @@ def test_exit_of_a_successor_is_no_response_to_a_notification(host, policy):
     host.kill_main(PATH, 0)
     host.run(20 * SECOND)
     assert host.launches == {PATH: 1}
+
+
+@pytest.mark.parametrize("request_name", ["terminate", "reload"])
+def test_program_that_runs_before_its_start_is_reported_is_left_running(host, request_name):
+    world = master(host, program=Program(exec_after=SECOND), duration=0)
+    post = world.post
+    world.post = lambda name, event: isinstance(event, ExecOk) or post(name, event)
+    host.run(2 * SECOND)
+    assert isinstance(world.state("d"), Starting)
+    running = host.living(PATH)
+    if request_name == "reload":
+        world.reload(world.spec)
+    else:
+        world.terminate()
+    host.run(10 * SECOND)
+    assert world.logged(DaemonLeftRunning)
+    assert host.living(PATH) == running

@@ -41,7 +41,6 @@ class Checker:
         self._run_counts: dict[Subject, int] = {}  # of the daemons that must not be started
         self._replaced: dict[Run, Subject] = {}  # runs that only a working successor may stop
         self._adopted: set[Run] = set()
-        self._earlier_runs: dict[Subject, list[Run]] = {}  # a later launch may be aborted
 
     def begin(self) -> None:
         """Withdraw the permissions of the last operation."""
@@ -49,7 +48,6 @@ class Checker:
             for run in subject.runs:
                 run.may_stop |= run not in subject.active[-1:]
         self._permitted.clear()
-        self._earlier_runs.clear()
         self._run_counts = {
             subject: len(subject.runs) for subject in self.bed.subjects if _is_steady(subject)
         }
@@ -69,13 +67,6 @@ class Checker:
                 run.may_stop = True
                 if not overlap:
                     self._replaced.pop(run, None)
-
-    def permit_aborted_launch(self, subjects: Iterable[Subject]) -> None:
-        """Known limit: a reload kills a launch whose exec the master has not yet seen.
-
-        This excuses only SIGKILL, for a run that begins from now on and never becomes ready.
-        """
-        self._earlier_runs |= {subject: subject.runs for subject in subjects}
 
     def expect_adoption(self) -> None:
         """Known limit: a new master assumes readiness that only the start would have shown."""
@@ -105,13 +96,8 @@ class Checker:
         if subject in self._permitted:
             return
         for run in subject.runs:
-            run.may_stop |= self._is_aborted_launch(subject, run)
             if run.was_stopped and not run.may_stop and not _was_idle(subject, run):
                 raise ViolationError(self.bed.invariant, f"{run}: stopped without a reason")
-
-    def _is_aborted_launch(self, subject: Subject, run: Run) -> bool:
-        is_new = subject in self._earlier_runs and run not in self._earlier_runs[subject]
-        return is_new and run.was_stopped and not run.times.keys() & {"signal", "ready"}
 
     def _check_starts(self, subject: Subject) -> None:
         if len(subject.runs) > self._run_counts.get(subject, len(subject.runs)):

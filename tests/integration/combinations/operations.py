@@ -122,7 +122,6 @@ def reload(bed, checker, targets):
         checker.permit_restart(
             [subject], overlap=not is_ordered or recognize(subject) == "covering"
         )
-    checker.permit_aborted_launch(each for each in bed.subjects if each.has(*SMART))
     checker.permit_start(each for each in bed.subjects if each.state == "failed")
     _load(bed, "reload", [each for each in bed.subjects if not each.has(*SMART)])
 
