@@ -227,12 +227,13 @@ def test_simultaneous_start_timer_does_not_shorten_the_stop_timeout(seed):
         scripts={"a": [Behaviour(exec_after=10 * SECOND, stops_after=2 * SECOND)]},
         duration=0,
     )
+    began = world.time
     world.at(10 * SECOND, world.terminate)
     world.run(100 * SECOND)
     assert world.code == 0
     killed_before_exec = not world.logged(DaemonStarted)
     assert bool(world.logged(DaemonKilled)) is False
-    assert killed_before_exec or world.finished_at == world.notes[0][0] + 12 * SECOND
+    assert killed_before_exec or world.finished_at == began + 12 * SECOND
 
 
 # Crashes and failures.
