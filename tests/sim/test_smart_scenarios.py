@@ -558,13 +558,19 @@ def test_exit_of_a_successor_is_no_response_to_a_notification(host, policy):
     assert host.launches == {PATH: 1}
 
 
-@pytest.mark.parametrize("request_name", ["terminate", "reload"])
-def test_program_that_runs_before_its_start_is_reported_is_left_running(host, request_name):
-    world = master(host, program=Program(exec_after=SECOND), duration=0)
+def miss_start(host, spec):
+    """Return a master that has not noticed that the program of its daemon runs."""
+    world = master(host, spec, program=Program(exec_after=SECOND), duration=0)
     post = world.post
     world.post = lambda name, event: isinstance(event, ExecOk) or post(name, event)
     host.run(2 * SECOND)
     assert isinstance(world.state("d"), Starting)
+    return world
+
+
+@pytest.mark.parametrize("request_name", ["terminate", "reload"])
+def test_program_that_runs_before_its_start_is_reported_is_left_running(host, request_name):
+    world = miss_start(host, smart())
     running = host.living(PATH)
     if request_name == "reload":
         world.reload(world.spec)
@@ -573,3 +579,24 @@ def test_program_that_runs_before_its_start_is_reported_is_left_running(host, re
     host.run(10 * SECOND)
     assert world.logged(DaemonLeftRunning)
     assert host.living(PATH) == running
+
+
+@pytest.mark.parametrize("request_name", ["terminate", "reload"])
+@pytest.mark.parametrize("daemonize", [False, True])
+def test_program_that_runs_before_its_start_is_reported_is_notified(host, request_name, daemonize):
+    world = miss_start(host, smart(notify_pid=True, daemonize=daemonize))
+    if request_name == "reload":
+        world.reload(world.spec)
+    else:
+        world.terminate()
+    host.run(10 * SECOND)
+    assert world.logged(DaemonLeftRunning)[0].signal == (1 if request_name == "reload" else 15)
+
+
+def test_unreported_program_is_not_left_running_if_its_pidfile_cannot_be_written(host):
+    host.writable = False
+    world = miss_start(host, smart(daemonize=True))
+    world.terminate()
+    host.run(10 * SECOND)
+    assert world.code == 0
+    assert not host.living(PATH)

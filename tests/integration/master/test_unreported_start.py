@@ -68,3 +68,11 @@ def test_smart_daemon_outlives_the_master(masters, domain_type):
     master, pid = launch(masters, domain_type, "pidfile = {T}/web.pid")
     assert master.stop() == 0
     assert is_alive(pid)
+
+
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+def test_smart_daemon_is_notified_of_the_stop(masters, domain_type):
+    masters.allow_survivors()
+    master, _ = launch(masters, domain_type, "pidfile = {T}/web.pid\nnotifypid = true")
+    assert master.stop() == 0
+    wait_until((masters.directory / "stopped").exists)
