@@ -13,16 +13,23 @@ from lowsuper.master.handlers.follow import MAX_LINE_SIZE, OutputReader
 
 
 def follow(*chunks):
-    """Return the lines of each response to the output that is read in these chunks."""
-    follower = Mock(gaps=0, start=None, **{"read_recent.return_value": b""})
-    follower.read.side_effect = chain(chunks, repeat(b""))
+    """Return the lines of each response to these chunks of output. None is a gap, in both."""
+    follower = Mock(gaps=0, skipped=0, start=None, **{"read_recent.return_value": b""})
+    output = chain(chunks, repeat(b""))
+
+    def read(_limit):
+        chunk = next(output)
+        follower.gaps += chunk is None
+        return chunk or b""
+
+    follower.read = read
     reader = OutputReader(Mock(**{"follow.return_value": follower}), None)
     spec = Mock()
     spec.name = "web"
     request = ControlRequest("logs", lines=0, follow=True)
     with closing(reader.follow_buffer(spec, request, Mock(is_last_turn=False), Mock())) as job:
         _, *responses = b"".join(iter(job.__next__, PARK)).splitlines()
-    return [json.loads(each)["lines"] for each in responses]
+    return [json.loads(each).get("lines") for each in responses]
 
 
 def test_lines_of_one_read_take_one_response():
@@ -37,3 +44,7 @@ def test_line_is_held_until_it_is_whole():
 def test_endless_line_is_split():
     line = "x" * MAX_LINE_SIZE
     assert follow(f"a\n{line}".encode(), b"y", b"z\n") == [["a"], [f"{line}y"], ["z"]]
+
+
+def test_output_that_arrives_while_a_gap_is_reported_needs_no_further_wakeup():
+    assert follow(b"torn", None, b"next\n") == [None, ["next"]]
