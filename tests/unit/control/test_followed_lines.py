@@ -12,7 +12,7 @@ from lowsuper.control.server import PARK
 from lowsuper.master.handlers.follow import MAX_LINE_SIZE, OutputReader
 
 
-def follow(*chunks):
+def follow(*chunks, is_last_turn=False):
     """Return the lines of each response to these chunks of output. None is a gap, in both."""
     follower = Mock(gaps=0, skipped=0, start=None, **{"read_recent.return_value": b""})
     output = chain(chunks, repeat(b""))
@@ -27,7 +27,8 @@ def follow(*chunks):
     spec = Mock()
     spec.name = "web"
     request = ControlRequest("logs", lines=0, follow=True)
-    with closing(reader.follow_buffer(spec, request, Mock(is_last_turn=False), Mock())) as job:
+    connection = Mock(is_last_turn=is_last_turn)
+    with closing(reader.follow_buffer(spec, request, connection, Mock())) as job:
         _, *responses = b"".join(iter(job.__next__, PARK)).splitlines()
     return [json.loads(each).get("lines") for each in responses]
 
@@ -48,3 +49,8 @@ def test_endless_line_is_split():
 
 def test_output_that_arrives_while_a_gap_is_reported_needs_no_further_wakeup():
     assert follow(b"torn", None, b"next\n") == [None, ["next"]]
+
+
+def test_last_turn_ends_a_held_line_unless_a_gap_has_torn_it():
+    assert follow(b"held", is_last_turn=True) == [["held"]]
+    assert follow(b"torn", None, is_last_turn=True) == [None]
