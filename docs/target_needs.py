@@ -27,13 +27,17 @@ _SHELL_WORDS = "case continue do done else esac exec exit fi for if read return 
 _SHELL_WORDS += " until wait while lowsuper"
 
 
-def list_modules() -> list[str]:
-    """Return the standard library's top-level modules that lowsuper imports, also indirectly."""
+def list_imported() -> list[str]:
+    """Return the names in the standard library that lowsuper's own statements import."""
     files = (x for x in ROOT.glob("lowsuper/**/*.py") if "/lowsuper/pytest_" not in str(x))
     imports = {x for file in files for x in _IMPORT.findall(file.read_text(encoding="utf-8"))}
     names = {name for base, item, whole in imports for name in (base, f"{base}.{item}", whole)}
-    roots = [name for name in names if name.partition(".")[0] in sys.stdlib_module_names]
-    found = list_names("site", "runpy", "encodings", *roots, without=("ssl",))
+    return [name for name in names if name.partition(".")[0] in sys.stdlib_module_names]
+
+
+def list_modules() -> list[str]:
+    """Return the standard library's top-level modules that lowsuper imports, also indirectly."""
+    found = list_names("site", "runpy", "encodings", *list_imported(), without=("ssl",))
     return sorted({name.partition(".")[0] for name in found} & sys.stdlib_module_names)
 
 
