@@ -171,6 +171,14 @@ def test_wait_goes_on_while_a_requirement_is_retried():
     assert not milestones.find_given_up(supervisor.spec, supervisor.master, supervisor.states)
 
 
+def test_wait_goes_on_while_a_required_mount_is_missing():
+    text = "[daemon:web]\ncommand = web\nrequires = mount:/data\n"
+    office = Office(*load_text(f"[lowsuper]\nedition = 2\n{text}").daemons)
+    supervisor = office.world.supervisor
+    assert supervisor.master.order.blocked == {"web"}
+    assert not milestones.find_given_up(supervisor.spec, supervisor.master, supervisor.states)
+
+
 def test_old_instance_has_neither_exited_nor_stopped():
     office = Office(daemon("web", overlap=True, restart="never"), web=[GOOD, BROKEN])
     key = office.ask("restart", "web", kind="overlap")

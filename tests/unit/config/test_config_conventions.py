@@ -6,7 +6,8 @@ from lowsuper.config.instance.parsers import DEFAULT_LOG_DATE
 from lowsuper.config.instance.stats import parse_endpoint
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.hook import ChangeDirectory, WriteFile
-from lowsuper.core.spec.model import apply_defaults
+from lowsuper.core.spec.jail import JailSpec
+from lowsuper.core.spec.model import apply_defaults, command_shell_of
 from lowsuper.core.spec.values import EnvChange, ResourceLimit
 from tests.support.pure.config_world import (
     CWD,
@@ -182,6 +183,12 @@ def test_binsh_is_the_shell_of_commands_that_need_one():
     assert spec.daemons[0].command.argv == ("/bin/bash", "-c", "a && b")
     assert spec.daemons[1].command.argv == ("c",)
     assert spec.hooks[0].action.command.argv[0] == "/bin/bash"
+
+
+@pytest.mark.parametrize(("jail", "shell"), [(None, "/bin/bash"), (JailSpec("/jail"), "/bin/sh")])
+def test_probes_use_binsh_unless_another_root_may_lack_it(jail, shell):
+    spec = load_text("[uwsgi]\nbinsh = /bin/bash\nattach-daemon = web\n", {"/bin/bash": ""})
+    assert command_shell_of(spec.daemons[0], spec.replace(jail=jail)) == shell
 
 
 @pytest.mark.parametrize(

@@ -66,3 +66,11 @@ def test_signal_after_stop_command_reaches_the_group_if_it_has_to(stop_group, ma
         state, _ = step(spec, state, events.Exited(RUN, 0, has_processes=True), NOW)
     _, actions = step(spec, state, events.CommandsFinished(RUN, "stop_command", ""), NOW)
     assert [each.group for each in signals(actions)] == [stop_group or main_exited]
+
+
+def test_stop_with_kill_waits_for_the_children_that_are_otherwise_kept():
+    spec = daemon("keep_children = true")
+    state, _ = step(spec, READY, events.Terminate(reason=events.KILL_REQUEST), NOW)
+    state, actions = step(spec, state, events.Exited(RUN, 9, has_processes=True), NOW)
+    assert isinstance(state, Stopping)
+    assert not any(isinstance(each, events.RunKept) for each in actions)
