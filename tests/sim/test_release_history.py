@@ -54,6 +54,12 @@ def test_earlier_failure_of_a_manual_daemon_does_not_hold_up_the_outcome():
     assert list_outcomes(task, "start task", deploy) == ["/v1 /v2 succeeded"]
 
 
+def test_release_is_deploying_until_its_daemons_are_ready():
+    deploy = "apply web: release=/v2; api: release=/v2 ready=notify --ready=25 (20s)"
+    assert list_outcomes(deploy) == ["/v1 /v2 deploying"]
+    assert list_outcomes(deploy, "wait") == ["/v1 /v2 succeeded"]
+
+
 def test_history_is_limited():
     steps = [f"apply web: release=/v{number}" for number in range(2, 2 * MAX_KEPT)]
     assert len(list_outcomes(*steps)) == MAX_KEPT - 1
